@@ -15,11 +15,11 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db.models import Exists, OuterRef
 
 from . import conf
-from .exceptions import QueueError
+from .exceptions import QueueError, would_block
 from .policies import policy_of
 from .reconnecting import closes_broken_connections
 from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
@@ -125,7 +125,11 @@ class NobrokerBackend(BaseTaskBackend):
 
         Raises what enqueue() raises.
         """
-        return self._enqueue(task, *self._prepare(task, arguments))
+        made, options = self._prepare(task, arguments)
+        try:
+            return self._enqueue(task, made, options)
+        except SynchronousOnlyOperation as error:
+            raise would_block(f"{task.name}.aenqueue{'_many' if len(made) > 1 else ''}") from error
 
     @closes_broken_connections
     def enqueue_on_commit(
@@ -135,8 +139,11 @@ class NobrokerBackend(BaseTaskBackend):
         from .transitions.enqueue import check_gates_on_commit, on_commit
 
         made, options = self._prepare(task, [(args, kwargs)])
-        check_gates_on_commit(self.database, options, [call.text for call in made])
-        on_commit(partial(self._enqueue, task, made), options)
+        try:
+            check_gates_on_commit(self.database, options, [call.text for call in made])
+            on_commit(partial(self._enqueue, task, made), options)
+        except SynchronousOnlyOperation as error:
+            raise would_block(f"{task.name}.aenqueue_on_commit") from error
 
     def _prepare(
         self, task: Task[..., Any], arguments: Iterable[Arguments]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django.core.exceptions import ObjectDoesNotExist
+from django.core.exceptions import ObjectDoesNotExist, SynchronousOnlyOperation
 
 
 class NobrokerError(Exception):
@@ -117,3 +117,8 @@ class NotATask(NobrokerError):
 
 class DatabaseNotReady(NobrokerError):
     """The tables are missing, or have a format that this release does not support."""
+
+
+def would_block(name: str) -> SynchronousOnlyOperation:
+    """Return the error of a sync method that was called in an event loop."""
+    return SynchronousOnlyOperation(f"This would block the event loop; await {name}() instead.")

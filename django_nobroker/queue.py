@@ -22,7 +22,7 @@ from .calls.async_forms import async_form
 from .calls.messages import identify
 from .consuming.leasing import Leaser, process_name, shared_gatekeeper
 from .events import report_and_count
-from .exceptions import JobNotFound, QueueError
+from .exceptions import JobNotFound, QueueError, would_block
 from .gates import GateOptions, combine
 from .models import Job, JobQuerySet, State
 from .output.texts import without_message_secrets
@@ -162,7 +162,7 @@ class Queue:
         try:
             return transitions.enqueue(self.alias, payload, options)
         except SynchronousOnlyOperation as error:
-            raise would_block("aenqueue") from error
+            raise would_block("Queue.aenqueue") from error
 
     @closes_broken_connections
     def enqueue_many(
@@ -192,7 +192,7 @@ class Queue:
         try:
             return transitions.enqueue_many(self.alias, payloads, options)
         except SynchronousOnlyOperation as error:
-            raise would_block("aenqueue_many") from error
+            raise would_block("Queue.aenqueue_many") from error
 
     @closes_broken_connections
     def enqueue_on_commit(
@@ -230,7 +230,7 @@ class Queue:
             write = partial(closes_broken_connections(transitions.enqueue_text), self.alias, text)
             on_commit(write, options)
         except SynchronousOnlyOperation as error:
-            raise would_block("aenqueue_on_commit") from error
+            raise would_block("Queue.aenqueue_on_commit") from error
 
     def _enqueue_options(
         self, *, max_attempts: int | None, timeout: Seconds | None, **given: Any
@@ -525,13 +525,6 @@ class Queue:
     apurge = async_form(purge)
     acompact = async_form(compact)
     aclose = async_form(close)
-
-
-def would_block(name: str) -> SynchronousOnlyOperation:
-    """Return the error of a sync method that was called in an event loop."""
-    return SynchronousOnlyOperation(
-        f"This would block the event loop; await Queue.{name}() instead."
-    )
 
 
 def _checked_limit(limit: Any) -> int | None:

@@ -4,6 +4,7 @@ from datetime import date
 from decimal import Decimal
 from uuid import uuid4
 
+from django.core.exceptions import SynchronousOnlyOperation
 from django.template import Context, Template
 from django.test import TestCase
 
@@ -17,6 +18,12 @@ class MistakeTests(TestCase):
         for name in ("delay", "apply_async"):
             with self.assertRaisesRegex(AttributeError, rf"'{name}'. Use add\..*enqueue\(\)"):
                 getattr(add, name)
+
+    async def test_sync_enqueue_in_async_code_names_the_async_method(self):
+        with self.assertRaisesMessage(SynchronousOnlyOperation, "await add.aenqueue()"):
+            add.enqueue(1)
+        with self.assertRaisesMessage(SynchronousOnlyOperation, "await add.aenqueue_many()"):
+            add.enqueue_many([([1], {}), ([2], {})])
 
     def test_task_is_not_callable(self):
         self.assertFalse(callable(add))
