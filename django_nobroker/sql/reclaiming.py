@@ -37,7 +37,15 @@ def tries() -> Iterator[None]:
 def warn_in_use(what: str) -> None:
     """Log that another session has kept space from being reclaimed."""
     logger.warning(
-        "The space in %s was not reclaimed, because another transaction is open. Run compact "
-        "again when it has ended.",
+        "The space in %s was not reclaimed, because another transaction is open, such as that of "
+        "a backup or a replicator. Run compact again when it has ended.",
         what,
+    )
+
+
+def warn_of_pending_checkpoint() -> None:
+    """Log that a SQLite database was rewritten, but its files have not shrunk yet."""
+    logger.warning(
+        "The database was compacted, but another transaction is open, such as that of a backup or "
+        "a replicator. The file will shrink at the first checkpoint after it has ended."
     )

@@ -207,11 +207,15 @@ RETURNING {table}.id"""
             usual = cursor.execute("PRAGMA busy_timeout").fetchone()[0]
             cursor.execute(f"PRAGMA busy_timeout = {reclaiming.LOCK_WAIT * 1000}")
             try:
-                # VACUUM copies the database into the WAL, so first see that it can be emptied.
-                if not (self._run_alone(cursor, EMPTY_WAL) and self._run_alone(cursor, "VACUUM")):
+                # VACUUM copies the database into the WAL, which can't be emptied beside a
+                # replicator. That is only worthwhile if it frees more than it copies.
+                free = cursor.execute("PRAGMA freelist_count").fetchone()[0]
+                is_mostly_free = 2 * free > cursor.execute("PRAGMA page_count").fetchone()[0]
+                is_worthwhile = is_mostly_free or self._run_alone(cursor, EMPTY_WAL)
+                if not (is_worthwhile and self._run_alone(cursor, "VACUUM")):
                     reclaiming.warn_in_use("the database file")
                 elif not self._run_alone(cursor, EMPTY_WAL):
-                    reclaiming.warn_in_use("the WAL file")
+                    reclaiming.warn_of_pending_checkpoint()
             finally:
                 cursor.execute(f"PRAGMA busy_timeout = {usual}")
 

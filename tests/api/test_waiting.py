@@ -14,10 +14,9 @@ from django.test import TestCase, TransactionTestCase, modify_settings, tag
 
 from django_nobroker import Job, transitions
 from django_nobroker.api import long_polls
+from tests.support import DEADLINE
 
 from .base import APIMixin
-
-DEADLINE = 60
 
 
 class WSGITests(APIMixin, TestCase):

@@ -14,12 +14,11 @@ from django.db import OperationalError, connection
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue
+from tests.support import DEADLINE
 from tests.support.processes import alone, environment, spawn
 
 from .forked import Forked
 
-# Seconds after which something hangs; nothing comes near it that does not.
-DEADLINE = 60.0
 QUICK = {
     "VISIBILITY_TIMEOUT": 2.0,
     "BACKOFF": {"base": 0.1, "factor": 2.0, "max_delay": 1.0},

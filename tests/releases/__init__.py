@@ -1,6 +1,7 @@
 """Compares the package with its releases, which are read from the Git history."""
 
 import io
+import os
 import subprocess
 import tarfile
 from unittest import SkipTest
@@ -26,11 +27,13 @@ WITH_ALL_METHODS = RELEASES[:4]
 
 
 def extract(release, directory, *paths):
-    """Write these paths of a release into a directory. Skip the test if there is no history."""
+    """Write these paths of a release into a directory. Without Git history, skip unless in CI."""
     try:
         command = ["git", "archive", release, *paths]
         archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
+        if os.environ.get("CI"):
+            raise
         raise SkipTest(f"needs a Git clone that contains the commit {release}") from None
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         for member in files:

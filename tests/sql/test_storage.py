@@ -16,7 +16,8 @@ from django_nobroker.clock import Now
 from django_nobroker.models import Attempt, Step
 from django_nobroker.sql import mysql, reclaiming, reindexing, shared
 from django_nobroker.sql.migrating import RepeatableMigration
-from tests.support.elsewhere import PATIENCE, Elsewhere
+from tests.support import DEADLINE
+from tests.support.elsewhere import Elsewhere
 from tests.support.statements import execute
 from tests.support.work import eventually, work
 
@@ -83,15 +84,35 @@ class ReclaimTests(TransactionTestCase):
             "mysql": ("SELECT @@lock_wait_timeout", "nobroker_job"),
         }[connection.vendor]
         usual = execute(timeout)
+        if connection.vendor == "sqlite":
+            # Most of the file stays in use.
+            Queue().enqueue_many(["x" * 1_000_000] * 8)
+            execute("VACUUM")
+        self.begin_reading()
+        with self.assertLogs("django_nobroker") as logs:
+            self.assertEqual(Queue().compact().removed, 1)
+        self.assertRegex(logs.output[0], f"{left}.* not reclaimed, because another transaction")
+        self.assertEqual(execute(timeout), usual)
+
+    @skipUnless(connection.vendor == "sqlite", "needs SQLite")
+    @mock.patch.object(reclaiming, "TRIES", 1)
+    def test_mostly_free_file_shrinks_beside_a_replicator(self):
+        execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        reader = self.begin_reading()
+        with self.assertLogs("django_nobroker") as logs:
+            Queue().compact()
+        self.assertIn("will shrink at the first checkpoint", logs.output[0])
+        reader.close()
+        execute("PRAGMA wal_checkpoint(PASSIVE)")
+        self.assertLess(Path(connection.settings_dict["NAME"]).stat().st_size, 3_000_000)
+
+    def begin_reading(self):
         reader = connection.copy()
         self.addCleanup(reader.close)
         with reader.cursor() as cursor:
             cursor.execute("BEGIN")
             cursor.execute("SELECT COUNT(*) FROM nobroker_job")
-        with self.assertLogs("django_nobroker") as logs:
-            self.assertEqual(Queue().compact().removed, 1)
-        self.assertRegex(logs.output[0], f"{left}.* not reclaimed, because another transaction")
-        self.assertEqual(execute(timeout), usual)
+        return reader
 
 
 @postgresql
@@ -104,11 +125,11 @@ class ReindexTests(TransactionTestCase):
         def hold():
             Queue("held").enqueue(1)
             has_begun.set()
-            may_end.wait(PATIENCE)
+            may_end.wait(DEADLINE)
 
         self.addCleanup(Elsewhere(hold).answer)
         self.addCleanup(may_end.set)
-        has_begun.wait(PATIENCE)
+        has_begun.wait(DEADLINE)
         return may_end.set
 
     def hold_late_transaction(self):

@@ -4,7 +4,7 @@ import threading
 
 from django.db import connections
 
-PATIENCE = 60
+from tests.support import DEADLINE
 
 
 class Elsewhere:
@@ -25,9 +25,9 @@ class Elsewhere:
         self._thread.join(seconds)
 
     def answer(self):
-        self._thread.join(PATIENCE)
+        self._thread.join(DEADLINE)
         if self._thread.is_alive():
-            raise AssertionError(f"{self._call[0]} still runs after {PATIENCE} s")
+            raise AssertionError(f"{self._call[0]} still runs after {DEADLINE} s")
         if self._error is not None:
             raise self._error
         return self._result

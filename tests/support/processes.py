@@ -11,6 +11,8 @@ from pathlib import Path
 from django.db import connections
 from django.test import tag
 
+from tests.support import DEADLINE
+
 ROOT = Path(__file__).resolve().parents[2]
 
 # Marks a test class or method to run after all parallel ones, with the machine to itself:
@@ -48,7 +50,7 @@ def spawn(*args, **options):
     return subprocess.Popen([sys.executable, *map(str, args)], **(settings | options))
 
 
-def finish(process, timeout=60, code=0):
+def finish(process, timeout=DEADLINE, code=0):
     """Wait for the process and return what it said; kill it at the timeout, in seconds.
 
     Raises AssertionError with its output if it ends otherwise than with the exit code.

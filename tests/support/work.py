@@ -11,9 +11,7 @@ from django.db import connections
 
 from django_nobroker.models import Job
 from django_nobroker.worker import Worker, WorkerOptions
-
-# Seconds after which whatever is waited for will not come. Nothing is measured by it.
-DEADLINE = 60.0
+from tests.support import DEADLINE
 
 
 class Quiet:
