@@ -42,7 +42,8 @@ POLL_INTERVAL = 0.25
 EXPIRY_INTERVAL = 10.0
 # A client that sends nothing for this many seconds is offline, however long its lease.
 MAX_SILENCE = 86400.0
-# Beyond N outcomes per second, chart updates are batched.
+# The charts' counts are saved at most this many times a second. Further outcomes are added to the
+# next write.
 CHART_WRITES = 10
 
 

@@ -37,7 +37,8 @@ class Transition:
 
     name: str
     sets: Callable[[Given], dict[str, Any]]
-    # The columns of `given` beside id and fence, each with a key of KINDS.
+    # The per-job values that `sets` reads, other than id and fence. Maps each name to its type,
+    # which is a key of KINDS.
     columns: Mapping[str, str] = field(default_factory=dict)
     # Leave out rows that another transaction has locked, instead of waiting for it.
     skip_locked: bool = False

@@ -25,7 +25,10 @@ class ListeningSession:
     SHARED_TRIES = 20
 
     def __init__(self, connection: Any) -> None:
-        """Listen, unless `is_shared` turns out to be true: `connection` is another client."""
+        """Open a new session with the settings of a Django connection, and listen on it.
+
+        Behind a pooler in transaction mode, set `is_shared` instead of listening.
+        """
         self._errors = connection.wrap_database_errors
         with self._errors:
             params = {

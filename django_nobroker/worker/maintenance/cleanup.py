@@ -39,7 +39,10 @@ class CleanUp(MaintenanceTask):
 
 
 class DeliverMessages(CleanUp):
-    """Delivers the messages that `Reap` has noticed, which saves a query every second."""
+    """Delivers pending messages.
+
+    `Reap`'s query also reports whether there are any, so this task needs no poll of its own.
+    """
 
     def __init__(self, context: Context, db: WorkerConnection, reap: Reap) -> None:
         super().__init__(context, db, DELIVERY)
