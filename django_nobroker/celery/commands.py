@@ -9,10 +9,10 @@ from typing import Any
 import celery
 from celery.utils.collections import AttributeDict
 from celery.worker.control import Panel
-from django.db import connections
 from kombu.matcher import match
 from kombu.utils import json
 
+from ..worker.runtime.sessions import Sessions
 from . import worker
 from .records import Kind, Records
 
@@ -64,6 +64,7 @@ def _run(texts: list[str]) -> None:
     consumer: Any = worker.consumer
     consumer.app.set_current()
     state = AttributeDict(app=consumer.app, hostname=worker.hostname, consumer=consumer)
+    sessions = Sessions()
     for text in texts:
         try:
             command = json.loads(text)
@@ -71,4 +72,4 @@ def _run(texts: list[str]) -> None:
                 Panel.data[command["method"]](state, **command["arguments"])
         except Exception:
             logger.exception("A remote control command of Celery failed.")
-    connections.close_all()
+    sessions.close()

@@ -25,6 +25,7 @@ from ..output import logs
 from ..sql import formats
 from ..values.failures import Failure
 from ..worker.base import new_identity
+from ..worker.runtime.sessions import Sessions
 from . import outbox, schedulers
 from .beat_records import (
     POLL,
@@ -318,10 +319,13 @@ class BeatThread:
 
     def _run(self, beat: Beat) -> None:
         beat.app.set_current()
+        sessions = Sessions(self._stopped.is_set)
         try:
             while beat.is_held:
-                if (seconds := beat.tick()) and self._stopped.wait(seconds):
-                    break
+                if seconds := beat.tick():
+                    sessions.close_scarce()
+                    if self._stopped.wait(seconds):
+                        break
         finally:
             beat.close()
             connections.close_all()

@@ -17,7 +17,7 @@ from .. import signals, sql
 from ..clock import monotonic
 from .context import Context
 from .host import Host
-from .runtime.sessions import separate_connections
+from .runtime.sessions import Sessions, separate_connections
 
 logger = logging.getLogger("django_nobroker")
 
@@ -63,11 +63,14 @@ class Lifecycle:
         if name in self._sent or not getattr(signals, name).has_listeners(type(self._worker)):
             return
         self._sent.add(name)
+        variables = copy_context()
         with ExitStack() as stack:
             if not inline:
                 stack.enter_context(self._watched(name))
                 stack.enter_context(separate_connections())
-            copy_context().run(self._send, name)
+                # This makes receivers wait for a free connection, as jobs do.
+                variables.run(Sessions, lambda: self._context.was_told_to_stop)
+            variables.run(self._send, name)
 
     def _send(self, name: str) -> None:
         try:

@@ -265,6 +265,12 @@ class Sessions:
                     connection.close()
                 connection.dec_thread_sharing()
 
+    def close_scarce(self) -> None:
+        """Close the connections to databases that have too few, and leave the others alone."""
+        for alias, watch in self._watches.items():
+            if watch.session is not None and shortage_of(alias).is_active:
+                self._replace(alias)
+
     def mark_busy(self) -> None:
         """Keep other threads from closing the connections, until `after_job`."""
         if self._idle_since < math.inf:

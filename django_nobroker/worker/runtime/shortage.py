@@ -16,6 +16,7 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
     an async job      until the job ends         the same             the same
     signal receivers  until idle for a second    for one job's        the same
                                                  signals
+    Celery's beat     while it has the lease     for one tick         the same
     a thread that a   until it closes it         the same             raises
     job has started
 

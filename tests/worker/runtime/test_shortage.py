@@ -14,6 +14,7 @@ from django.test import SimpleTestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Limit, Queue, policy, sql
 from django_nobroker.clock import monotonic
+from django_nobroker.signals import worker_started
 from django_nobroker.worker.runtime import scope, sessions, shortage
 from django_nobroker.worker.runtime.shortage import Shortage, shortage_of
 from django_nobroker.worker.writer import REFUSALS, CompletionWriter
@@ -151,6 +152,41 @@ class ShortageTests(Quiet, TransactionTestCase):
             eventually(lambda: shortage_of("default")._refused_at > refused_at)
             self.role.allow(2)
             self.assert_run_once(job)
+
+    @contextmanager
+    def starting(self, receiver):
+        """Provide a worker whose receiver of `worker_started` waits for a connection."""
+        step = threading.Barrier(2, timeout=DEADLINE)
+        for one in (lambda **kwargs: (step.wait(), step.wait()), receiver):
+            worker_started.connect(one)
+            self.addCleanup(worker_started.disconnect, one)
+        with closing(connections.create_connection("default")) as site:
+            site.ensure_connection()
+            with self.working(PLENTY, self.query) as up:
+                step.wait()
+                self.role.allow(1)
+                step.wait()
+                eventually(lambda: shortage_of("default")._line)
+                yield up
+
+    def test_receivers_of_worker_started_wait(self):
+        async def count(**kwargs):
+            counts.append(await Group.objects.acount())
+
+        counts = []
+        with self.starting(count):
+            self.role.allow(3)
+            self.assert_run_once(self.queue.enqueue(0))
+        self.assertEqual(counts, [0])
+
+    @mock.patch.object(shortage, "STARVED_AFTER", 0.1)
+    def test_stop_ends_the_wait_of_a_receiver(self):
+        with (
+            self.assertLogs("django.dispatch"),
+            self.starting(lambda **kwargs: Group.objects.count()) as up,
+        ):
+            up.worker.stop()
+            eventually(lambda: not shortage_of("default")._line)
 
     def test_termination_ends_the_wait(self):
         for handler in (self.query, self.aquery):
