@@ -78,6 +78,8 @@ class ScopedThread:
 
     def __init__(self, sessions: Sessions) -> None:
         self.sessions = sessions
+        # The sessions of the thread that runs the attempt, which may be this one.
+        self.of_runner = sessions
         self.ident = threading.get_ident()
         if sessions.older_children is None:
             sessions.older_children = system.children(thread=sessions.native_id)
@@ -271,6 +273,7 @@ class Scope:
         """Count the calling thread as part of the attempt, until it calls `leave`."""
         thread = ScopedThread(sessions)
         thread.waited, thread.may_wait = self.runner.waited, self.runner.may_wait
+        thread.of_runner = self.runner.sessions
         sessions.is_stopping = self.runner.sessions.is_stopping
         with self._lock:
             if not self._is_closed:

@@ -267,9 +267,16 @@ class Sessions:
 
     def close_scarce(self) -> None:
         """Close the connections to databases that have too few, and leave the others alone."""
-        for alias, watch in self._watches.items():
-            if watch.session is not None and shortage_of(alias).is_active:
-                self._replace(alias)
+        for alias in self._scarce():
+            self._replace(alias)
+
+    def holds_scarce(self) -> bool:
+        """Return whether the current attempt is connected to a database that has too few."""
+        return self.scoped is not None and bool(self._scarce() or self.scoped.of_runner._scarce())
+
+    def _scarce(self) -> list[str]:
+        opened = [watch.connection.alias for watch in self.all() if watch.session is not None]
+        return [alias for alias in opened if shortage_of(alias).is_active]
 
     def mark_busy(self) -> None:
         """Keep other threads from closing the connections, until `after_job`."""

@@ -48,7 +48,7 @@ LOG_AFTER = 600.0
 # A job gives up after this many seconds in which no job of the process got a connection.
 LONGEST_WAIT = 30.0
 # After this many such seconds the process is starved. It asks the other workers for connections,
-# and if it is stopping, its jobs give up.
+# and its jobs give up if it is stopping, or if they may be waiting for each other.
 STARVED_AFTER = 3.0
 # Seconds between two tries of the first job in line.
 FIRST_RETRY = 0.02
@@ -62,6 +62,9 @@ class Waiter(Protocol):
 
     def is_stopping(self) -> bool:
         """Return whether its worker has been told to stop."""
+
+    def holds_scarce(self) -> bool:
+        """Return whether its job already has a connection that others may be waiting for."""
 
     def pause(self, seconds: float) -> bool:
         """Sleep, and return whether it may go on waiting."""
@@ -126,7 +129,8 @@ class Shortage:
         if not (self._line or self._has_given_up):
             self._stalled_since = arrived
         delay = FIRST_RETRY
-        self._line.append(waiter)
+        # Otherwise, jobs that need two connections would each get one, and none could finish.
+        self._line.insert(0 if waiter.holds_scarce() else len(self._line), waiter)
         try:
             while self._may_wait(waiter, arrived) and waiter.pause(self._pause_of(waiter)):
                 if self._line[0] is waiter and monotonic() >= retry_at:
@@ -154,8 +158,8 @@ class Shortage:
         return True
 
     def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
-        if waiter.is_stopping():
-            return not self.is_starved
+        if self.is_starved and (waiter.is_stopping() or waiter.holds_scarce()):
+            return False
         return monotonic() < max(arrived, self._stalled_since) + LONGEST_WAIT
 
     def _pause_of(self, waiter: Waiter) -> float:

@@ -79,6 +79,37 @@ class ShortageTests(Quiet, TransactionTestCase):
                 ):
                     self.assert_run_once(*self.queue.enqueue_many(range(12), max_attempts=1))
 
+    @mock.patch.object(shortage, "STARVED_AFTER", 0.1)
+    def test_job_that_holds_the_last_connection_does_not_wait_for_a_second(self):
+        async def query_twice(job):
+            await self.aquery(job)
+            await self.query_on_thread(job)
+
+        job = self.queue.enqueue(0)
+        with self.working(2, query_twice):
+            eventually(lambda: fresh(job).snoozes)
+
+    def test_job_that_needs_a_second_connection_goes_first(self):
+        async def query(job):
+            await self.aquery(job)
+            if job.payload == "twice":
+                connected.set()
+                await asyncio.to_thread(eventually, lambda: job.pk != self.runs[-1] and line)
+                await asyncio.to_thread(Group.objects.count)
+
+        connected, line = threading.Event(), shortage_of("default")._line
+        self.enterContext(mock.patch.object(shortage, "STARVED_AFTER", HOUR))
+        shortage_of("default").note_refusal(OperationalError(REFUSAL))
+        first = self.queue.enqueue("twice")
+        with self.working(2, query, concurrency=2):
+            self.assertTrue(connected.wait(DEADLINE))
+            second = self.queue.enqueue("once")
+            eventually(lambda: len(line) == 2)
+            order = [waiter.holds_scarce() for waiter in line]
+            self.role.allow(3)
+            self.assert_run_once(first, second)
+        self.assertEqual(order, [True, False])
+
     def test_one_warning_names_cause_and_remedy(self):
         with (
             self.assertLogs("django_nobroker", "WARNING") as logs,
@@ -316,7 +347,7 @@ class LineTests(Quiet, SimpleTestCase):
         self.connected.append(name)
 
     def arrive(self, name):
-        waiter = mock.Mock(is_stopping=bool)
+        waiter = mock.Mock(is_stopping=bool, holds_scarce=bool)
         waiter.pause.side_effect = lambda seconds: not self.ended.wait(0.002)
         call = self.pool.submit(self.shortage.connect, partial(self.connect, name), waiter)
         eventually(lambda: waiter.pause.called or call.done())
