@@ -33,7 +33,7 @@ import random
 from collections.abc import Callable
 from typing import Protocol
 
-from django.db import Error
+from django.db import Error, connections
 
 from ... import sql
 from ...clock import monotonic
@@ -168,6 +168,15 @@ class Shortage:
 
     def _prolong(self) -> None:
         self._ends_at = monotonic() + DURATION
+        # Their connections count towards the same limit, though none of them may be refused.
+        for alias in list(connections):
+            if alias != self._alias and _account(alias) == _account(self._alias):
+                shortage_of(alias)._ends_at = self._ends_at
+
+
+def _account(alias: str) -> list[object]:
+    settings = connections.settings.get(alias, {})
+    return [settings.get(key) for key in ("ENGINE", "HOST", "PORT", "USER")]
 
 
 _shortages: dict[str, Shortage] = {}

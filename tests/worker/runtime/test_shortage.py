@@ -271,6 +271,21 @@ class ShortageTests(Quiet, TransactionTestCase):
             site.close()
             self.assert_run_once(held_up)
 
+    @mock.patch.object(shortage, "STARVED_AFTER", HOUR)
+    def test_worker_makes_room_for_a_second_database_of_the_same_user(self):
+        def query(job):
+            self.runs.append(job.pk)
+            connections[job.payload].ensure_connection()
+
+        other = dict(connections.settings["default"])
+        self.enterContext(mock.patch.dict(connections.settings, other=other))
+        self.enterContext(mock.patch.object(type(self), "databases", {"default", "other"}))
+        with self.working(PLENTY, query):
+            self.assert_run_once(self.queue.enqueue("default"))
+            eventually(lambda: self.role.connections == 3)
+            self.role.allow(3)
+            self.assert_run_once(self.queue.enqueue("other"))
+
     def test_refusal_on_an_unmanaged_thread_begins_a_shortage(self):
         self.queue.enqueue(0)
         with self.working(PLENTY, mock.Mock(side_effect=OperationalError(REFUSAL)).__call__):
@@ -333,6 +348,7 @@ class ShortageTests(Quiet, TransactionTestCase):
 class LineTests(Quiet, SimpleTestCase):
     def setUp(self):
         super().setUp()
+        self.enterContext(forget_shortages())
         self.now, self.connected = 0.0, []
         self.enterContext(mock.patch.object(shortage, "monotonic", lambda: self.now))
         self.enterContext(mock.patch.object(shortage, "LONGEST_RETRY", 0.0))
