@@ -61,10 +61,12 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
 
     def dependencies(self, job: int) -> Iterator[Dependency]:
         """Yield the parents of a job and the members of the batches that it waits for."""
-        for ticket in self.filter(job=job, kind__in=Ticket.DEPENDENT).order_by("pk"):
+        # With "pk", the planner might walk the whole primary key.
+        by_id = models.F("pk") + 0
+        for ticket in self.filter(job=job, kind__in=Ticket.DEPENDENT).order_by(by_id):
             members: Any = self.filter(gate=ticket.gate, kind=Ticket.Kind.MEMBER)
             members = members.defer("result").annotate(text=_any_result())
-            for member in members._in_chunks() if ticket.is_for_batch else members.order_by("pk"):
+            for member in members._in_chunks() if ticket.is_for_batch else members.order_by(by_id):
                 state = "cancelled" if member.state == Ticket.State.SKIPPED else member.state
                 yield Dependency(member.job, state, payloads.decode(member.text or "null"))
 

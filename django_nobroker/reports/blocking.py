@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from django.db import connections
 from django.db.models import Exists, OuterRef, Q, Subquery
 from django.utils.translation import gettext as _
 
+from .. import sql
 from ..clock import Now
 from ..models import Job, KeyControl, Ticket
 from ..models.tickets import QUEUE_PREFIX, TURN_PREFIX
@@ -28,13 +30,18 @@ class Blocker(NamedTuple):
 def blockers(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
     """Return the blocker of each blocked job, by ID. The jobs must come from `summarized`."""
     blocked = {job.pk: job for job in jobs if job.is_blocked and job.due_at <= job.now}
+    if not blocked:
+        return {}
     paused = KeyControl.objects.filter(pk=OuterRef("gate"), paused_until__gt=Now())
-    dead = Ticket.objects.filter(gate=OuterRef("gate"), state=Ticket.State.DEAD).order_by("job")
+    dead = Ticket.objects.filter(gate=OuterRef("gate"), state=Ticket.State.DEAD).order_by(
+        "job", "pk"
+    )
     tickets: Any = Ticket.objects.using(alias).filter(job__in=blocked).only("job", "gate", "kind")
     tickets = tickets.annotate(is_paused=Exists(paused), dead=Subquery(dead.values("job")[:1]))
     tickets = tickets.filter(Q(state=Ticket.State.WAITING) | Q(is_paused=True))
-    # The last ticket of a job wins, so a paused key is named first.
-    found = {ticket.job: ticket for ticket in tickets.order_by("is_paused", "-pk")}
+    with sql.dialect(connections[alias]).following_indexes(connections[alias]):
+        # The last ticket of a job wins, so a paused key is named first.
+        found = {ticket.job: ticket for ticket in tickets.order_by("is_paused", "-pk")}
     return {pk: _blocker(job, found.get(pk)) for pk, job in blocked.items()}
 
 

@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from django.db import connections
 from django.db.models import Case, Count, Exists, Max, Min, OuterRef, Q, When
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from .. import sql
 from ..clock import Ahead, Now
 from ..models import (
     BLOCKED_AND_DUE,
@@ -25,6 +27,7 @@ from ..models import (
     Ticket,
     WorkerProcess,
 )
+from ..models.conditions import HasWaiter
 from ..models.job import job_subquery
 from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX, shown
 from . import figures
@@ -295,12 +298,14 @@ def _behind(ticket: Ticket, holders: dict[int, str]) -> str:
 
 def dead_blockers(alias: str, most: int = 100, *, gate: str = "") -> list[int]:
     """Return the ids of up to `most` dead jobs that other jobs wait for, at any or one gate."""
-    tickets = Ticket.objects.using(alias)
-    waiters = tickets.filter(gate=OuterRef("gate"), state=Ticket.State.WAITING)
-    dead = tickets.filter(Exists(waiters.exclude(kind=Kind.AFTER_ENDED)), state=Ticket.State.DEAD)
+    dead = Ticket.objects.using(alias).filter(state=Ticket.State.DEAD)
     if gate:
         dead = dead.filter(gate=gate)
-    return sorted(set(dead.values_list("job", flat=True)[:most]))
+    if not dead.exists():
+        return []
+    awaited = dead.filter(HasWaiter(ignoring=Kind.AFTER_ENDED))
+    with sql.dialect(connections[alias]).following_indexes(connections[alias]):
+        return sorted(set(awaited.values_list("job", flat=True)[:most]))
 
 
 def is_admission_overdue(alias: str, grace: float = 0.0) -> bool:

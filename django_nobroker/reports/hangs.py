@@ -8,12 +8,13 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db.models import Exists, Max, OuterRef
+from django.db.models import Max
 
 from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import Job, QueueControl, State, Ticket
+from ..models.conditions import HasWaiter
 from .stalls import SIGNS_OF_LIFE
 
 # Up to this many gates are checked, and up to this many holders and waiters of each.
@@ -36,10 +37,7 @@ def find(alias: str) -> Hangs:
     tickets = Ticket.objects.using(alias)
     closing = tickets.filter(state__in=[Ticket.State.HOLDING, Ticket.State.PENDING])
     closing = closing.exclude(kind=Ticket.Kind.RATE)
-    awaited = closing.filter(
-        Exists(tickets.filter(gate=OuterRef("gate"), state=Ticket.State.WAITING)),
-        job__in=list(silent),
-    )
+    awaited = closing.filter(HasWaiter(), job__in=list(silent))
     gates: dict[tuple[str, str], set[int]] = {}
     for gate, state, pk in awaited.order_by("job").values_list("gate", "state", "job"):
         gates.setdefault((gate, state), set()).add(pk)

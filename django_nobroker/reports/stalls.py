@@ -13,12 +13,15 @@ from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db.models import Max, Min, Q
+from django.db import connections
+from django.db.models import Max, Min
 
+from .. import sql
 from ..clock import Ahead, Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
+from ..models.job import job_subquery
 from ..transitions.moves import EXPIRED
 from .activity import Activity, total
 from .presence import Presence
@@ -158,7 +161,7 @@ def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
     attempts = Attempt.objects.using(alias)
     latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
     failed = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=since)
-    yield from failed.values_list("job__queue", "ended_at")
+    yield from failed.values_list(job_subquery("queue"), "ended_at")
 
 
 def with_expired_leases(presence: Presence) -> Iterator[str]:
@@ -188,15 +191,7 @@ def failing(alias: str, done: Progress | None = None) -> dict[str, int | None]:
     The job is None if KEEP_DEAD has already deleted it. `done` is the minutes of the last hour in
     which jobs succeeded, oldest first, if the caller has already read them.
     """
-    attempts = Attempt.objects.using(alias)
-    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
-    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=Ahead(-FAILING_WITHIN))
-    # A job that was requeued or interrupted has no attempts.
-    unresolved = Q(job__state=State.DEAD) | Q(job__state=State.READY, job__attempts__gt=0)
-    rows = recent.filter(unresolved).order_by("pk")
-    failures: dict[str, list[Any]] = defaultdict(list)
-    for queue, pk, state, time in rows.values_list("job__queue", "job", "job__state", "ended_at"):
-        failures[queue].append((pk, state, time))
+    failures = _unresolved_failures(alias)
     deleted = _deleted_deaths(alias)
     successes = _last_successes(alias, done) if failures or deleted else {}
     found: dict[str, int | None] = {}
@@ -218,6 +213,31 @@ def may_be_failing(hour: Sequence[Activity]) -> bool:
     if not done:
         return any(step.failed for step in hour)
     return done[-1] < len(hour) - 2 and total(hour[done[-1] :]).failed >= FAILING_JOBS
+
+
+def _unresolved_failures(alias: str) -> dict[str, list[Any]]:
+    """Return the job, its state and the time of recent failed attempts by queue, oldest first."""
+    attempts = Attempt.objects.using(alias)
+    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
+    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=Ahead(-FAILING_WITHIN))
+    rows: list[Any] = list(recent.order_by("pk").values_list("job", "ended_at"))
+    if not rows:
+        return {}
+    # Not a join, which outdated statistics can make quadratic.
+    connection, columns = connections[alias], ("id", "queue", "state", "attempts")
+    jobs = sql.dialect(connection).read_jobs(connection, columns, {pk for pk, _ in rows})
+    # A job that was requeued or interrupted has no attempts.
+    unresolved = {
+        pk: (queue, state)
+        for pk, queue, state, used in jobs
+        if state == State.DEAD or (state == State.READY and used)
+    }
+    failures = defaultdict(list)
+    for pk, time in rows:
+        if pk in unresolved:
+            queue, state = unresolved[pk]
+            failures[queue].append((pk, state, time))
+    return failures
 
 
 def _deleted_deaths(alias: str) -> dict[str, list[tuple[datetime, int]]]:

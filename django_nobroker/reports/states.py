@@ -18,6 +18,7 @@ from django.utils.translation import gettext_lazy as _
 from ..clock import Now
 from ..indexes import WrittenOut
 from ..models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
+from ..models.conditions import InIds
 from ..sql.counting import BLOCKED_RANGE, DELAYED_RANGES
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
@@ -82,7 +83,7 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
     waiting = {
         DUE: Q(available_at__lte=Now()),
         DELAYED: _DELAYED,
-        AWAITING: NOT_DUE & Q(attempts=0, pk__in=Step.objects.awaited().values("job")),
+        AWAITING: NOT_DUE & Q(InIds("pk", Step.objects.awaited().values("job")), attempts=0),
         Status.SCHEDULED: _DELAYED & ~HAS_FAILED,
         Status.BLOCKED: BLOCKED_RANGE,
     }
@@ -122,10 +123,10 @@ def failing(alias: str, most: int | None = None, *, needs_error_class: bool = Tr
     if needs_error_class:
         failed = failed.exclude(error_class="")
     if most is None:
-        return Match(Q(pk__in=failed.values("pk")))
+        return Match(Q(InIds("pk", failed.values("pk"))))
     attempts = Attempt.objects.using(alias)
     oldest, first = _before(waiting.filter(_DELAYED), most), _before(attempts, most)
-    tried = Q(pk__in=attempts.filter(pk__gt=first).values("job"))
+    tried = Q(InIds("pk", attempts.filter(pk__gt=first).values("job")))
     ids: set[int] = set()
     for condition in (_DELAYED & Q(pk__gt=oldest), tried):
         found = failed.filter(condition).order_by("-pk").values_list("pk", flat=True)

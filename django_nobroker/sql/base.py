@@ -7,7 +7,7 @@ return value says which jobs were changed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
 from operator import itemgetter
@@ -376,6 +376,10 @@ class Dialect:
         with connections[rows.db].cursor() as cursor:
             cursor.execute(query + self.for_share, params)
             return list(cursor.fetchall())
+
+    def following_indexes(self, connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
+        """Return a block in which each query uses the index that has its order. Only read in it."""
+        return nullcontext()
 
     def delete_rows(
         self, connection: BaseDatabaseWrapper, model: type[Model], ids: Iterable[int]

@@ -42,14 +42,17 @@ READ_COMMITTED = "read committed"
 # Tickets come and go faster than their statistics are updated, so the planner gets no choice but to
 # follow the indexes. It would compile (JIT) any plan that it considers expensive for that reason.
 # Citus can pass SET LOCAL on to the node that plans the queries, but not set_config().
-SHORT_TRANSACTION = (
-    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
-    f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'",
+FOLLOW_INDEXES = (
     "SET LOCAL enable_seqscan = off",
     "SET LOCAL enable_bitmapscan = off",
     "SET LOCAL enable_sort = off",
     "SET LOCAL enable_incremental_sort = off",
     "SET LOCAL jit = off",
+)
+SHORT_TRANSACTION = (
+    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED",
+    f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'",
+    *FOLLOW_INDEXES,
 )
 # Vacuum after 1,000 dead rows and 1% of the table, instead of a fifth of it, and at full speed.
 AUTOVACUUM = {
@@ -233,17 +236,20 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         # Lock the rows in ID order, so that two batches cannot deadlock: on a small table, the
         # UPDATE alone would lock them in physical order. IDs are returned only if some jobs were
         # not held. Without the + 0, a round would avoid the sort by reading all jobs in order.
+        # The hidden limit makes the planner expect one row, and ANY rules out merge and hash joins.
+        # That leaves it only a lookup of each ID, however small it believes the table to be.
         sql = f"""WITH given AS MATERIALIZED (
-  SELECT batch.* FROM unnest({arrays}) AS batch({names})
-  JOIN {table} AS held ON held.id = batch.given_id AND held.fence = batch.given_fence
+  SELECT batch.* FROM (SELECT * FROM unnest({arrays}) LIMIT {self.limit}) AS batch({names})
+  JOIN {table} AS held ON held.id = ANY (ARRAY[batch.given_id]) AND held.fence = batch.given_fence
   ORDER BY held.id + 0 FOR UPDATE OF held{skip}
 ), changed AS (
-  UPDATE {table} SET {sets} FROM given WHERE {table}.id = given.given_id RETURNING {table}.id
+  UPDATE {table} SET {sets} FROM given WHERE {table}.id = ANY (ARRAY[given.given_id])
+  RETURNING {table}.id
 ) SELECT CASE WHEN count(*) < %s THEN COALESCE(array_agg(id), '{{}}') END FROM changed"""
         columns = zip(kinds, zip(*rows, strict=True), strict=True)
         values = [array(kind, column) for kind, column in columns]
         with connection.cursor() as cursor:
-            cursor.execute(sql, [*values, *params, len(rows)])
+            cursor.execute(sql, [*values, len(rows), *params, len(rows)])
             [some] = cursor.fetchone()
         return {pk for pk, *_ in rows} if some is None else set(some)
 
@@ -310,13 +316,20 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
     def short_transaction(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
         # Inside a test's transaction, the settings would outlast this block.
         is_outermost = not connection.in_atomic_block
-        with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
+        with transaction.atomic(using=connection.alias):
             if is_outermost:
-                # Send them together, unless psycopg would try to prepare them as one statement.
-                prepares_all = getattr(connection.connection, "prepare_threshold", None) == 0
-                for sql in SHORT_TRANSACTION if prepares_all else ["; ".join(SHORT_TRANSACTION)]:
-                    cursor.execute(sql)
+                _configure(connection, SHORT_TRANSACTION)
             yield
+
+    @contextmanager
+    def following_indexes(self, connection: BaseDatabaseWrapper) -> Iterator[None]:
+        is_nested = not connection.get_autocommit()
+        with transaction.atomic(using=connection.alias):
+            _configure(connection, FOLLOW_INDEXES)
+            yield
+            if is_nested:
+                # Otherwise the settings would last until the caller's transaction ends.
+                transaction.set_rollback(True, using=connection.alias)
 
     # Errors and sessions
 
@@ -485,6 +498,14 @@ DEFAULTS = {
     "client": 'in the "options" of OPTIONS, its service file or PGOPTIONS',
     "session": "in the code that configures connections, such as a connection_created receiver",
 }
+
+
+def _configure(connection: BaseDatabaseWrapper, settings: Sequence[str]) -> None:
+    # Send them together, unless psycopg would try to prepare them as one statement.
+    prepares_all = getattr(connection.connection, "prepare_threshold", None) == 0
+    with connection.cursor() as cursor:
+        for sql in settings if prepares_all else ["; ".join(settings)]:
+            cursor.execute(sql)
 
 
 def isolation_problem(connection: BaseDatabaseWrapper, level: str) -> Problem:

@@ -90,7 +90,9 @@ def with_tickets(
 ) -> set[int]:
     """Return those of these jobs that have a ticket."""
     condition, params = dialect.one_of("job", jobs)
-    return {job for (job,) in select(connection, Ticket, ("job",), f" WHERE {condition}", params)}
+    # No index has the kind. Without it, PostgreSQL might read all of the index of gates.
+    rows = select(connection, Ticket, ("job", "kind"), f" WHERE {condition}", params)
+    return {job for job, _ in rows}
 
 
 def read_due(
@@ -205,8 +207,12 @@ def read_lines(
 ) -> dict[Line, list[int]]:
     """Return the lowest job ids of each line that isn't empty; 0 is a ticket without a job."""
     table = _table(dialect, connection, "nobroker_ticket_gate")
-    select = f"SELECT job FROM {table} WHERE gate = {{0}} AND kind = {{1}} AND state = {{2}}"
-    found = _read_each(dialect, connection, lines, f"{select} ORDER BY job, id")
+    rest = "= {2} ORDER BY job, id"
+    if dialect.ticket_lines:
+        # If the order began with the job, PostgreSQL might walk the index of jobs for each line.
+        rest = "BETWEEN {2} AND {2} ORDER BY state, job, id"
+    select = f"SELECT job FROM {table} WHERE gate = {{0}} AND kind = {{1}} AND state {rest}"
+    found = _read_each(dialect, connection, lines, select)
     return {line: sorted(job or 0 for (job,) in rows) for line, rows in found.items()}
 
 

@@ -12,6 +12,7 @@ from ..clock import Ahead
 from ..fields import KeyField
 from ..models import Batch, BatchRecord, Job, State, Ticket
 from ..models.batches import current_members
+from ..models.conditions import PerRow
 from ..models.tickets import BATCH_PREFIX
 from . import dependants, operate
 from .conflicts import retry_on_conflict
@@ -67,8 +68,9 @@ def retry(batch: Batch, *, cancelled: bool = False, only: Q | None = None) -> in
     Skipped members stay as they are, and discarded ones are skipped. `only` narrows the members.
     """
     _skip_discarded(batch)
-    skipped = batch.tickets.filter(state=Ticket.State.SKIPPED, job=OuterRef("pk"))
-    jobs = batch.jobs.filter(~Exists(skipped)) if cancelled else batch.jobs.filter(state=State.DEAD)
+    own = Ticket.objects.filter(job=OuterRef("pk"))
+    skipped = own.filter(PerRow(gate=batch.gate, state=Ticket.State.SKIPPED))
+    jobs = batch.jobs.filter(PerRow(~Exists(skipped)) if cancelled else Q(state=State.DEAD))
     jobs = jobs.filter(only or Q())
     return operate.requeue(jobs) + dependants.revive(batch.alias, dependants.gates_of(batch))
 

@@ -7,10 +7,12 @@ from functools import partial
 from typing import Any
 
 from django.db import connections
+from django.db.models import Q
 
 from .. import sql
 from ..exceptions import DependencyCancelled
 from ..models import UNFINISHED, Batch, Job, JobQuerySet, State, Ticket
+from ..models.conditions import InIds
 from ..models.tickets import BATCH_PREFIX
 from ..values.chunks import chunked
 from ..values.failures import Failure
@@ -25,12 +27,13 @@ _BATCH_CANCELLED = "it depended on batch"
 
 def gates_of(batch: Batch) -> set[str]:
     """Return the gates at which jobs wait for a batch, or for any of its members."""
-    return {batch.gate} | _gates_behind(batch.alias, batch.tickets.values("job"), but=batch.gate)
+    of_members = Q(InIds("job", batch.tickets.values("job")))
+    return {batch.gate} | _gates_behind(batch.alias, of_members, but=batch.gate)
 
 
-def _gates_behind(alias: str, ids: Any, but: str = "") -> set[str]:
+def _gates_behind(alias: str, of_jobs: Q, but: str = "") -> set[str]:
     """Return the gates of which these jobs are members, except batches that are done with them."""
-    tickets = Ticket.objects.using(alias).filter(job__in=ids, kind=Ticket.Kind.MEMBER)
+    tickets = Ticket.objects.using(alias).filter(of_jobs, kind=Ticket.Kind.MEMBER)
     tickets = tickets.exclude(gate=but).exclude(
         gate__startswith=BATCH_PREFIX, state=Ticket.State.DONE
     )
@@ -50,7 +53,7 @@ def downstream(alias: str, gates: Collection[str]) -> Iterator[list[int]]:
             last = ids[-1]
             for chunk in chunked(ids, operate.CHUNK):
                 yield chunk
-                todo += (found := _gates_behind(alias, chunk) - seen)
+                todo += (found := _gates_behind(alias, Q(job__in=chunk)) - seen)
                 seen |= found
 
 

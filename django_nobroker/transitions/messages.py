@@ -25,6 +25,7 @@ from .. import compat, sql
 from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import Job, Message, State, Step
+from ..models.conditions import PerRow
 from ..tasks import forwarding
 from ..values.chunks import chunked
 from . import duplicates
@@ -295,7 +296,7 @@ def _wake(alias: str, ids: Sequence[int]) -> None:
         return
     connection = connections[alias]
     dialect, jobs = sql.dialect(connection), Job.objects.using(alias).all()
-    later = dialect.with_ids(jobs, ids).filter(state=State.READY, available_at__gt=Now())
+    later = dialect.with_ids(jobs, ids).filter(PerRow(state=State.READY, available_at__gt=Now()))
     if dialect.has_one_snapshot(connection):
         later = later.select_for_update()
     if rows := list(later.values_list("pk", "gated", "queue")):

@@ -24,6 +24,7 @@ from ... import conf, sql
 from ...exceptions import QueueError
 from ...models import SETTLED, Batch, BatchRecord, DeadLetter, JobQuerySet, Ticket
 from ...models.batches import is_batch_id
+from ...models.conditions import InArray, InIds, PerRow
 from ...models.job import has_subject
 from ...models.membership import Among
 from ...models.tickets import BATCH_PREFIX
@@ -243,12 +244,13 @@ class ByAwaited(BySubject):
 
     def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
         if is_batch_id(chosen):
-            gates: Any = [Batch(chosen, using=jobs.db).gate]
+            waiting = Ticket.objects.filter(
+                gate=Batch(chosen, using=jobs.db).gate, state__in=Ticket.DEPENDANT_STATES
+            )
         else:
             own = Ticket.objects.filter(job=_job_id(chosen), kind=Ticket.Kind.MEMBER)
-            gates = own.exclude(gate__startswith=BATCH_PREFIX).values("gate")
-        waiting = Ticket.objects.filter(gate__in=gates, state__in=Ticket.DEPENDANT_STATES)
-        return jobs.filter(pk__in=waiting.values("job"))
+            waiting = _at_gates_of(own, Ticket.DEPENDANT_STATES)
+        return jobs.filter(InIds("pk", waiting.values("job")))
 
 
 class ByDependant(BySubject):
@@ -259,12 +261,16 @@ class ByDependant(BySubject):
 
     def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
         own = Ticket.objects.filter(job=_job_id(chosen), kind__in=Ticket.DEPENDENT)
-        gates = own.exclude(gate__startswith=BATCH_PREFIX).values("gate")
-        parents = Ticket.objects.filter(gate__in=gates, state__in=Ticket.MEMBER_STATES)
-        return jobs.filter(pk__in=parents.values("job"))
+        return jobs.filter(InIds("pk", _at_gates_of(own, Ticket.MEMBER_STATES).values("job")))
 
 
 RELATED = (ByBatch, BySubject, ByAwaited, ByDependant)
+
+
+def _at_gates_of(own: Any, states: tuple[str, ...]) -> Any:
+    """Return the tickets in these states that share a gate with `own`, except that of a batch."""
+    gates = own.exclude(gate__startswith=BATCH_PREFIX).values("gate")
+    return Ticket.objects.filter(InArray("gate", gates), PerRow(state__in=states))
 
 
 def _job_id(text: str) -> int:

@@ -20,7 +20,10 @@ UNCLAIMED_FOR = 2.0
 
 
 def contested() -> Any:
-    """Return the tickets of admitted jobs that hold a key at which another queue has a waiter."""
+    """Return the tickets of admitted jobs that hold a key at which another queue has a waiter.
+
+    Read them inside `following_indexes()`, or PostgreSQL may sort a whole line for each holder.
+    """
     line = Ticket.objects.filter(WrittenOut("state", ("waiting",)), gate=OuterRef("gate"))
     first, last = (Subquery(line.order_by(by).values("queue")[:1]) for by in ("queue", "-queue"))
     # Only the holders of limits, rates and unique keys have a queue.
@@ -31,7 +34,10 @@ def contested() -> Any:
 
 
 def unclaimed_holders(alias: str) -> dict[tuple[str, str], list[int]]:
-    """Return the jobs with a contested key that no worker has claimed, by gate and queue."""
+    """Return the jobs with a contested key that no worker has claimed, by gate and queue.
+
+    Call it inside `following_indexes()`, as for `contested`.
+    """
     text: Any = KeyField.from_raw
     holders = defaultdict(list)
     for gate, queue, job in _unclaimed_holders(alias).rows():

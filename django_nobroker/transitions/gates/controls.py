@@ -15,6 +15,7 @@ from ...clock import Ahead, Now
 from ...exceptions import QueueError
 from ...gates import MAX_COUNT
 from ...models import BLOCKED_TIME, Job, KeyControl, QueueControl, Ticket
+from ...models.conditions import InArray
 from ...models.tickets import SLOT_PREFIXES, shown
 from ...values.arguments import seconds_of, whole_number
 from ...values.credentials import MASK
@@ -166,8 +167,10 @@ def _wake_unique(alias: str) -> None:
 def queue_changed(alias: str, queue: str) -> None:
     """After a queue was paused or resumed, have paused queues give way in the next round."""
     paused = QueueControl.objects.using(alias).values("queue")
-    held = contested().using(alias).filter(queue__in=paused)
-    if gates := set(held.values_list("gate", flat=True)):
+    held = contested().using(alias).filter(InArray("queue", paused)).order_by("queue")
+    with sql.dialect(connections[alias]).following_indexes(connections[alias]):
+        gates = set(held.values_list("gate", flat=True))
+    if gates:
         _wake(alias, [(gate, Now()) for gate in gates])
 
 

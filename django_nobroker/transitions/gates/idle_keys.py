@@ -57,12 +57,15 @@ class IdleKeySearch:
         if len(self._forecast.queues) < 2:
             # No two queues can want the same key, which is cheaper to see than every holder.
             return self._found
-        holders, connection = unclaimed_holders(self._alias), connections[self._alias]
+        connection = connections[self._alias]
+        dialect = sql.dialect(connection)
+        with dialect.following_indexes(connection):
+            holders = unclaimed_holders(self._alias)
         left, found = [*holders], self._found
         while left and max(len(found.gates), len(found.unclaimed)) < most:
             some, left = left[:most], left[most:]
-            gates = {gate for gate, _ in some}
-            waiting = sql.waiting_queues(sql.dialect(connection), connection, gates)
+            with dialect.following_indexes(connection):
+                waiting = sql.waiting_queues(dialect, connection, {gate for gate, _ in some})
             for gate, queue in some:
                 others = {one for one in waiting[gate] if one and self._tiers[one] < STOPPED}
                 if others := others - {queue}:

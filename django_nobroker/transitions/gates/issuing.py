@@ -154,10 +154,11 @@ class Issuer:
     def _find_parents(self, items: Sequence[Any]) -> list[tuple[int, bool]]:
         """Return the id of each parent, and whether it counts as done if it disappears."""
         parents = [self._identify(item) for item in items]
-        jobs = Job.objects.using(self.alias).values_list("pk", "state", "queue", "task", "backend")
+        connection, columns = connections[self.alias], ("id", "state", "queue", "task", "backend")
         found: dict[int, bool] = {}
         for ids in chunked([pk for pk, _ in parents], CHUNK_SIZE):
-            for pk, state, name, task, backend in jobs.filter(pk__in=ids):
+            rows = sql.dialect(connection).read_jobs(connection, columns, ids)
+            for pk, state, name, task, backend in rows:
                 self._check_not_forwarded(f"it cannot wait for job {pk}", task, backend)
                 found[pk] = state == State.DONE or _is_short_lived(name)
         for pk, queue in parents:

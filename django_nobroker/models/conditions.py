@@ -1,0 +1,92 @@
+"""Conditions that stay cheap when PostgreSQL's statistics know nothing of a backlog.
+
+The planner then expects one row in each state. So it takes the index of a state for free, and joins
+two large sets by comparing every pair of rows. These forms rule out both. Other databases get the
+ordinary SQL.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models.lookups import In
+
+from .membership import ROW_BY_ROW
+from .tickets import Ticket
+
+
+class PerRow(models.ExpressionWrapper):  # type: ignore[type-arg]
+    """Conditions that only test the rows which others have found. It takes the arguments of `Q`.
+
+    They select no index, and a subquery among them doesn't become a join.
+    """
+
+    def __init__(self, *conditions: Any, **lookups: Any) -> None:
+        super().__init__(models.Q(*conditions, **lookups), models.BooleanField())
+
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        """Hide the conditions from the planner."""
+        sql, params = self.as_sql(compiler, connection)
+        return f"(({sql}) IS TRUE)", params
+
+
+class _InSubquery(In):
+    def __init__(self, field: str, values: models.QuerySet[Any, Any]) -> None:
+        super().__init__(models.F(field), values.all().query)
+
+
+class InIds(_InSubquery):
+    """The field has one of the job IDs that a queryset selects."""
+
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        """Scan the range of the IDs, and look each row up in a hash table, like `MemberOf`."""
+        if ROW_BY_ROW in compiler.query.annotations:
+            return self.as_sql(compiler, connection)
+        column = self.process_lhs(compiler, connection)[0]
+        query, params = self.process_rhs(compiler, connection)
+        ids = f"FROM unnest(ARRAY{query}) AS found"
+        sql = (
+            f"({column} BETWEEN (SELECT MIN(found) {ids}) AND (SELECT MAX(found) {ids})"
+            f" AND ({column} IN (SELECT found {ids})) IS TRUE)"
+        )
+        return sql, [*params] * 3
+
+
+class InArray(_InSubquery):
+    """The field has one of the values of a queryset. It must lead the index that is used."""
+
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        """Compute the values once, and look each up in the field's index."""
+        column = self.process_lhs(compiler, connection)[0]
+        query, params = self.process_rhs(compiler, connection)
+        return f"{column} = ANY (ARRAY{query})", params
+
+
+class HasWaiter(models.Lookup):
+    """A job waits at the gate of this ticket. Waiters of the kind `ignoring` don't count.
+
+    To test many tickets, use it inside `following_indexes()`.
+    """
+
+    lookup_name = "has_waiter"
+    prepare_rhs = False
+
+    def __init__(self, ignoring: str = "") -> None:
+        super().__init__(models.F("gate"), str(ignoring))
+
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        gate = self.process_lhs(compiler, connection)[0]
+        line = f"w.gate = {gate} AND w.state = 'waiting'"
+        return f"EXISTS ({self._select(connection, line)} LIMIT 1)", [self.rhs]
+
+    def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        """Compare both columns as a row, which only the index of gates can look up."""
+        place = f"({self.process_lhs(compiler, connection)[0]}, 'waiting')"
+        select = self._select(connection, f"(w.gate, w.state) BETWEEN {place} AND {place}")
+        return f"({select} ORDER BY w.gate, w.state LIMIT 1) IS NOT NULL", [self.rhs]
+
+    def _select(self, connection: BaseDatabaseWrapper, line: str) -> str:
+        table = connection.ops.quote_name(Ticket._meta.db_table)
+        return f"SELECT 1 FROM {table} w WHERE {line} AND w.kind <> %s"
