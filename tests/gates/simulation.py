@@ -54,18 +54,21 @@ class SimulatedWorker:
         return None
 
 
+def patch_clock(test, monotonic):
+    """Replace the package's monotonic clock until the end of a test."""
+    # Not in `clock` itself: a module that is imported during the test would keep the stand-in.
+    modules = [one for name, one in [*sys.modules.items()] if name.startswith("django_nobroker")]
+    for module in modules:
+        if module is not clock and vars(module).get("monotonic") is clock.monotonic:
+            test.enterContext(mock.patch.object(module, "monotonic", monotonic))
+
+
 class SimulationMixin(Quiet):
     def setUp(self):
         super().setUp()
         self.enterContext(self.settings(NOBROKER={"VISIBILITY_TIMEOUT": HOUR}))
         self.now, self.workers, self.started = 0.0, [], []
-        # Not in `clock` itself: a module that is imported during the test would keep the stand-in.
-        modules = [
-            one for name, one in [*sys.modules.items()] if name.startswith("django_nobroker")
-        ]
-        for module in modules:
-            if module is not clock and vars(module).get("monotonic") is clock.monotonic:
-                self.enterContext(mock.patch.object(module, "monotonic", lambda: self.now))
+        patch_clock(self, lambda: self.now)
 
     def add_worker(self, *queues, **options):
         self.workers.append(SimulatedWorker(queues, **options))

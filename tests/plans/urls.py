@@ -1,0 +1,6 @@
+"""The admin and the URLs for monitoring."""
+
+from django.contrib import admin
+from django.urls import include, path
+
+urlpatterns = [path("admin/", admin.site.urls), path("", include("django_nobroker.urls"))]
