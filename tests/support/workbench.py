@@ -24,7 +24,7 @@ ALIAS = "default"
 
 def context(handler=print, *, identity="bench", **options):
     """Return what the parts of one worker share."""
-    process = WorkerProcess(identity=identity, queues="*")
+    process = WorkerProcess(identity=identity, queues="*", versions="")
     options = WorkerOptions.checked(**options)
     return Context(ALIAS, process, options, Handlers(handler), queue_options)
 
