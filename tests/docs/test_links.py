@@ -7,7 +7,8 @@ from .pages import DOCS, ROOT, page, pages
 
 class LinkTests(SimpleTestCase):
     def test_links_within_the_repository_resolve(self):
-        for source in pages():
+        guides = ("CONTRIBUTING.md", "ARCHITECTURE.md", "tests/README.md")
+        for source in [*pages(), *map(page, guides)]:
             for link in source.links:
                 if "://" in link:
                     continue

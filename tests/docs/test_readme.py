@@ -65,5 +65,6 @@ class FiguresTests(SimpleTestCase):
                 "|"
             )
             drained = int(ours[header.index(" Drain (jobs/s) ")].split()[0].replace(",", ""))
+            rounded = float(f"{drained:.2g}")
             with self.subTest(database=database):
-                self.assertRegex(readme, rf"{drained:,} (tasks a second )?on {database}")
+                self.assertRegex(readme, rf"{rounded:,.0f} (tasks a second )?on {database}")

@@ -234,7 +234,7 @@ class InlineTests(EndsCase, TestCase):
         drain()
         self.assertEqual(started[0], (1, 1))
 
-    def test_finish_times_of_a_batch_are_read_in_one_query(self):
+    def test_enqueue_times_of_a_batch_are_read_in_one_query(self):
         from django_nobroker.tasks.framework import default_task_backend
 
         with CaptureQueriesContext(connection) as queries:

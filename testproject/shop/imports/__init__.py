@@ -1,1 +1,1 @@
-"""A customer imports contacts from a CSV file. docs/how-to/import-workflow.md explains it."""
+"""A customer imports contacts from a CSV file. README.md explains it."""
