@@ -129,7 +129,7 @@ class NobrokerBackend(BaseTaskBackend):
         try:
             return self._enqueue(task, made, options)
         except SynchronousOnlyOperation as error:
-            raise would_block(f"{task.name}.aenqueue{'_many' if len(made) > 1 else ''}") from error
+            raise would_block(f"{task.name}.aenqueue() or aenqueue_many") from error
 
     @closes_broken_connections
     def enqueue_on_commit(

@@ -40,14 +40,14 @@ def cleaned(text: str) -> str:
 
 def named(alias: str, word: str) -> Q:
     """Return the condition for jobs with this ID, key or subject, each found by an index."""
-    has_subject = Q(subject__in=_subjects(word))
+    is_about = Q(subject__in=_subjects(word))
     # The ordering keeps PostgreSQL on the index.
-    jobs = Job.objects.using(alias).filter(has_subject).order_by("subject")
+    jobs = Job.objects.using(alias).filter(is_about).order_by("subject")
     about = list(jobs.values_list("pk", flat=True)[:MOST_FOUND])
     ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
     if (pk := whole_number_in(word)) is not None:
         ids.append(pk)
-    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | has_subject
+    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | is_about
 
 
 def _subjects(word: str) -> list[str]:
@@ -123,7 +123,9 @@ def first_matches(
 
 def full_names(alias: str, column: str, word: str, most: int) -> list[str]:
     """Return up to `most` stored tasks or subjects that a search for `word` would match."""
-    jobs = Job.objects.using(alias).filter(_has_name(column, word))
+    # A script that looks up subjects often finds none, which must not scan the table.
+    matches = Q(subject__in=_subjects(word)) if column == "subject" else _has_name(column, word)
+    jobs = Job.objects.using(alias).filter(matches)
     return list(jobs.order_by(column).values_list(column, flat=True).distinct()[:most])
 
 

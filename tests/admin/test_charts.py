@@ -59,6 +59,10 @@ class ChartTests(SimpleTestCase):
         self.assertEqual(chart.top, "5 s (a peak of 2 h 0 min is cut off)")
         self.assertEqual(self.paths(drawing), ["M0 80.0h10 V0.0h10 V40.0h10"])
 
+    def test_slow_period_is_drawn_in_full(self):
+        chart, _ = self.drawn(charts.steps, [1] * 45 + [20] * 3)
+        self.assertEqual(chart.top, "20 s")
+
     def test_each_step_has_a_tooltip_with_its_values(self):
         _, drawing = self.drawn(charts.bars, [1000, 2])
         told = [title.text for title in drawing.findall("rect/title")]

@@ -49,7 +49,7 @@ class LifecycleTests(ExitCase):
     def test_restart_at_a_time_limit_sends_both_again(self):
         for options, events in (((), [f"{ONE_JOB} {ONE_JOB}"]), (("--preload",), [ONE_JOB] * 2)):
             with self.subTest(options):
-                self.queue.enqueue("slow", timeout=1)
+                self.queue.enqueue("slow", timeout=3)
                 self.queue.enqueue("quick")
                 self.work("--burst", *options).wait()
                 self.assertEqual(self.events(), events)

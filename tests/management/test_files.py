@@ -75,11 +75,6 @@ class CsvTests(SimpleTestCase):
         self.assertEqual(read(rows, columns=["id", "city", "price"]), JOBS)
         self.assertEqual(read("Sales, Europe, 2026\nid,city,price,\n" + rows), JOBS)
 
-    def test_ignored_separator_is_reported_with_the_first_row(self):
-        [note] = notes("sku,price,note\nA-1,12,50,\nA-2,7,99,\n")
-        self.assertRegex(note, "Ignored the separator.*Line 2 .*'price': 12, 'note': 50")
-        self.assertEqual(notes("id,city,price\n"), [])
-
     def test_padded_title_lines_get_advice_that_works(self):
         content = '"Source","Sales",\n\n"Updated","2026-01-02",\n\n' + CLEAN
         with self.assertRaisesMessage(NobrokerError, "Pass --header 5 to skip a title"):
@@ -542,6 +537,13 @@ class CommandTests(TestCase):
         self.assertEqual([row["id"] for row in found["first"]], [0, 1, 2, 3, 4])
         self.assertIn("Would enqueue 1 job", self.enqueue("5", "--dry-run", "--job-id", "k")[0])
         self.assertFalse(Job.objects.exists())
+
+    def test_ignored_separator_is_reported_with_the_first_row_masked(self):
+        rows = "password,price,note\nhunter2,12,50,\nhunter3,7,99,\n"
+        _, warning = self.enqueue("-", "--header", "1", stdin=rows)
+        self.assertRegex(warning, "Ignored the separator.*'price': 12, 'note': 50")
+        self.assertNotIn("hunter", warning)
+        self.assertEqual(Job.objects.count(), 2)
 
     def test_dry_run_validates_options(self):
         with self.assertRaisesMessage(CommandError, "priority"):

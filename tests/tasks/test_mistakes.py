@@ -22,7 +22,7 @@ class MistakeTests(TestCase):
     async def test_sync_enqueue_in_async_code_names_the_async_method(self):
         with self.assertRaisesMessage(SynchronousOnlyOperation, "await add.aenqueue()"):
             add.enqueue(1)
-        with self.assertRaisesMessage(SynchronousOnlyOperation, "await add.aenqueue_many()"):
+        with self.assertRaisesMessage(SynchronousOnlyOperation, "aenqueue_many()"):
             add.enqueue_many([([1], {}), ([2], {})])
 
     def test_task_is_not_callable(self):

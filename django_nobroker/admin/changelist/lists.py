@@ -353,9 +353,8 @@ class JobList(ChangeList):
         The database can neither read a traceback nor ignore the case of letters in escaped JSON.
         """
         # A row must search as its page did, even if its link lifts the scan limit.
-        is_full = scanning.is_full_scan(request) and DEPTH not in request.GET.get(ROW, "").split(
-            "."
-        )
+        added_by_row = request.GET.get(ROW, "").split(".")
+        is_full = scanning.is_full_scan(request) and DEPTH not in added_by_row
         # A shorter number is more likely to be a status or an errno.
         if (pk := whole_number_in(word) or 0) >= 1000 and not is_full:
             self.is_id_search = self.root_queryset.filter(pk=pk).exists()

@@ -24,7 +24,7 @@ HEIGHT = 100
 STEP = 10
 # Number of labels on the time axis.
 TICKS = 4
-# A value is an outlier if it is over N times as large as the 90th percentile of its series.
+# A value is an outlier if it is over N times as large as every other in its series.
 OUTLIER = 10
 
 
@@ -85,7 +85,7 @@ def steps(
 ) -> Chart:
     """Return a step chart of durations in seconds, one line per series.
 
-    Outliers are cut off at the top, or they would flatten the rest of the chart.
+    A single outlier is cut off at the top, or it would flatten the rest of the chart.
     """
     known = [sorted(filter(None, one.values)) or [0.0] for one in series]
     top = _round_up(max(map(_highest_drawn, known)))
@@ -98,8 +98,8 @@ def steps(
 
 
 def _highest_drawn(values: Sequence[float]) -> float:
-    """Return the largest of sorted values, or a lower limit at which outliers still stand out."""
-    limit = OUTLIER * values[(len(values) - 1) * 9 // 10]
+    """Return the largest of sorted values, or a lower limit at which an outlier stands out."""
+    limit = OUTLIER * values[max(0, len(values) - 2)]
     return min(values[-1], 1.5 * max(value for value in values if value <= limit))
 
 

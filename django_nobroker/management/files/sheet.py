@@ -91,15 +91,9 @@ class Sheet:
             if name not in names:
                 raise QueueError(f"--text-column: {name!r:.80} is not one of {Row(0, names)}.")
         self.columns = [Column(name) for name in names]
-        self._has_extra_cell = _end_in_separator(self._below_header(), len(names))
+        self.has_extra_cell = _end_in_separator(self._below_header(), len(names))
         self._totals = self._find_totals() if options.totals != "keep" else set()
         self._detect_types()
-        if self._has_extra_cell and (first := next(self.payloads(), None)):
-            # An unquoted decimal comma before an empty last column looks the same.
-            self.notes.append(
-                "Ignored the separator at the end of each row. Check that the values are in the "
-                f"right columns. Line {first[0]} is read as {first[1]!r:.200}."
-            )
 
     def payloads(self) -> Iterator[tuple[int, dict[str, Any]]]:
         """Yield the line and the payload of each row below the header."""
@@ -233,7 +227,7 @@ class Sheet:
     def _body(self) -> Iterator[Row]:
         names = [column.name for column in self.columns]
         for row in self._below_header():
-            if self._has_extra_cell:
+            if self.has_extra_cell:
                 row.cells.pop()
             if len(row.cells) != len(names):
                 raise QueueError(

@@ -9,7 +9,7 @@ from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -257,6 +257,8 @@ class Command(Verb):
             for note in source.notes:
                 self.warn(in_a_line(note))
             values = self._calls(source, options["task"]) if options["task"] else iter(source)
+            if source.sheet and source.sheet.has_extra_cell and source.count:
+                values = self._warn_of_extra_cell(values)
             if options["dry_run"]:
                 columns = source.sheet.columns if source.sheet else []
                 self._preview(values, {one.name: one.type for one in columns if one.name})
@@ -271,6 +273,15 @@ class Command(Verb):
                     written += len(batch)
                     on_progress(written)
         self.say(f"Enqueued {counted(written)}.", enqueued=written)
+
+    def _warn_of_extra_cell(self, values: Iterator[Any]) -> Iterator[Any]:
+        """Show the first value, because an unquoted decimal comma looks the same. Return all."""
+        first = next(values)
+        self.warn(
+            "Ignored the separator at the end of each row. Check that the values are in the right "
+            f"columns. The first row is read as {self._masked(first)!r:.200}."
+        )
+        return chain([first], values)
 
     def _opened(self, path: str | None, kept: BinaryIO) -> BinaryIO:
         """Return a file that can be read twice."""

@@ -158,6 +158,7 @@ class ShortageTests(Quiet, TransactionTestCase):
             times = []
             with self.subTest(handler.__name__), self.waiting(handler) as (job, up):
                 [claimed] = up.worker._latest_run.context.claimed_jobs.all()
+                # Two readings are equal only once the job's clock has stopped.
                 eventually(lambda one=claimed: one.own_time == one.own_time)
                 with mock.patch.object(scope, "monotonic", lambda: monotonic() + 2 * HOUR):
                     self.role.allow(2)
