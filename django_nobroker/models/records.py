@@ -99,6 +99,10 @@ class WorkerProcess(PinnedModel):
 
     # The prefix of an identity that stands for all HTTP workers of one client and queue.
     HTTP = "http:"
+    # Appended to `versions` for other workers, the health check and people: the first after a
+    # refused connection, and the second while jobs are giving up their wait for one.
+    SHORT = " (short of connections)"
+    EXHAUSTED = " (out of connections)"
 
     # As in the `leased_by` of its jobs.
     identity = KeyField(max_length=KEY_LENGTH, primary_key=True)

@@ -195,6 +195,7 @@ def _check_cache(health: Health) -> None:
 
 def _check_workers(health: Health) -> None:
     workers: Any = WorkerProcess.objects.using(health.database).annotate(now=Now())
+    workers = list(workers.order_by("started_at", "identity"))
     health.workers = [
         WorkerHealth(
             identity=worker.identity,
@@ -205,8 +206,19 @@ def _check_workers(health: Health) -> None:
             heartbeat_seconds=round(stats.silence(worker, worker.now), 1),
             up=not stats.is_gone(worker, worker.now),
         )
-        for worker in workers.order_by("started_at", "identity")
+        for worker in workers
     ]
+    _check_connections(health, [one for one in workers if not stats.is_gone(one, one.now)])
+
+
+def _check_connections(health: Health, workers: Sequence[Any]) -> None:
+    remedy = _("Allow more connections, or lower --concurrency or --processes.")
+    for found, remark, message in (
+        (health.problems, WorkerProcess.EXHAUSTED, _("Jobs on %s get no database connection.")),
+        (health.warnings, WorkerProcess.SHORT, _("The database has refused connections to %s.")),
+    ):
+        names = [worker.identity for worker in workers if worker.versions.endswith(remark)]
+        _report(found, names, f"{message} {remedy}")
 
 
 def _check_queues(health: Health, presence: Presence) -> None:

@@ -51,13 +51,14 @@ def named(alias: str, word: str) -> Q:
 
 
 def _subjects(word: str) -> list[str]:
-    """Return the subjects that "4711", "order:4711" or "shop.Order:4711" may stand for."""
+    """Return the subjects that "4711", "order #4711" or "shop.Order:4711" may stand for."""
     if len(word) > KEY_LENGTH:
         return []
-    name, _, pk = word.partition(":")
+    name, _, pk = word.partition(":" if ":" in word else " ")
+    pk, number = pk.removeprefix("#"), word.removeprefix("#")
     labels = [model._meta.label_lower for model in apps.get_models()]
     of_named_models = [f"{label}:{pk}" for label in labels if _is_named(label, name)]
-    return [word, *of_named_models, *(f"{label}:{word}" for label in labels)]
+    return [word, *of_named_models, *(f"{label}:{number}" for label in labels)]
 
 
 def with_stored_text(

@@ -73,6 +73,7 @@ class NameTests(SearchCase):
         [old] = dead(subject="auth.user:47110000")
         dead(3, subject="auth.user:147110000")
         self.assert_finds([old.pk], "47110000", "user:47110000", "auth.User:47110000")
+        self.assert_finds([old.pk], "#47110000", "user 47110000", "User #47110000")
         self.assert_finds([], "7110000", "group:47110000")
         with mock.patch.object(search, "MOST_FOUND", 1):
             self.assertEqual(self.listed(LETTERS, q="47110000"), [old.pk])

@@ -16,9 +16,6 @@ from ..runtime.connection import WorkerConnection
 from ..runtime.shortage import shortage_of
 from .base import MaintenanceTask
 
-# Appended to `versions` in the row of a starved worker, where other workers and people see it.
-STARVED = " (short of connections)"
-
 
 class Heartbeat(MaintenanceTask):
     """Updates this worker's row in the worker list, and reads those of the other workers."""
@@ -31,15 +28,19 @@ class Heartbeat(MaintenanceTask):
         super().__init__(context, db)
         self._queues = context.process.queues
         self._versions = context.process.versions
-        self._is_starved = False
+        self._remark = ""
 
     def run_if_due(self) -> None:
-        if not self._is_starved and shortage_of(self.context.alias).is_starved:
+        if not self._remark and shortage_of(self.context.alias).was_refused:
             self.due_at = 0.0
         super().run_if_due()
 
     def run(self) -> None:
-        self._is_starved = shortage_of(self.context.alias).is_starved
+        shortage = shortage_of(self.context.alias)
+        if shortage.is_exhausted:
+            self._remark = WorkerProcess.EXHAUSTED
+        else:
+            self._remark = WorkerProcess.SHORT if shortage.was_refused else ""
         self.db.run(self._beat)
 
     def _beat(self) -> None:
@@ -54,7 +55,7 @@ class Heartbeat(MaintenanceTask):
             else None,
             "running": context.claimed_jobs.running,
             "queues": process.queues,
-            "versions": self._versions + (STARVED if self._is_starved else ""),
+            "versions": self._versions + self._remark,
         }
         if not workers.filter(pk=process.pk).update(**values):
             # Another worker has removed the row, or this is the first tick. The new row needs new
@@ -67,25 +68,27 @@ class Heartbeat(MaintenanceTask):
     def _read_others(self) -> None:
         context, process = self.context, self.context.process
         is_free = {}
-        for raw, running, slots, is_peer, is_starved in _up(context.alias, process.queues).rows():
+        for raw, running, slots, is_peer, is_short in _up(context.alias, process.queues).rows():
             identity = KeyField.from_raw(raw) or ""
             if is_peer:
                 is_free[identity] = running < slots
-            if is_starved:
-                shortage_of(context.alias).note_starved_worker(identity)
+            if is_short and identity != process.pk:
+                shortage_of(context.alias).note_refused_worker(identity)
         free = sum(is_free[one] for one in is_free if one != process.pk)
         context.peers.update(len(is_free), sum(one < process.pk for one in is_free), free)
 
 
 @lru_cache
 def _up(alias: str, queues: str) -> sql.Precompiled:
-    """Return the query for the workers that are up, and serve the same queues or are starved."""
-    is_peer, is_starved = Q(queues=queues), Q(versions__endswith=STARVED)
-    up = WorkerProcess.objects.using(alias).up().filter(is_peer | is_starved)
+    """Return the query for the live workers that serve the same queues or lack connections."""
+    is_peer = Q(queues=queues)
+    is_short = Q(versions__endswith=WorkerProcess.SHORT)
+    is_short |= Q(versions__endswith=WorkerProcess.EXHAUSTED)
+    up = WorkerProcess.objects.using(alias).up().filter(is_peer | is_short)
     up = up.exclude(identity__startswith=WorkerProcess.HTTP)
-    rows: Any = up.annotate(is_peer=is_peer, is_starved=is_starved)
+    rows: Any = up.annotate(is_peer=is_peer, is_short=is_short)
     return sql.Precompiled.of(
-        rows.values_list("pk", "running", "concurrency", "is_peer", "is_starved")
+        rows.values_list("pk", "running", "concurrency", "is_peer", "is_short")
     )
 
 

@@ -20,8 +20,8 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
     a thread that a   until it closes it         the same             raises
     job has started
 
-A process that was never refused may hold what another lacks. It learns of that from the other's
-heartbeat; see `maintenance.records`.
+A process that was never refused may hold what another process or the site lacks. It learns of the
+shortage from the heartbeats of the others; see `maintenance.records`.
 """
 
 from __future__ import annotations
@@ -43,12 +43,14 @@ logger = logging.getLogger("django_nobroker")
 
 # Seconds for which a shortage lasts after a refusal.
 DURATION = 60.0
+# Seconds for which the heartbeat reports a refusal. Each other worker has one in that time.
+REPORT_FOR = 15.0
 # A refusal is logged if there was none for this many seconds.
 LOG_AFTER = 600.0
 # A job gives up after this many seconds in which no job of the process got a connection.
 LONGEST_WAIT = 30.0
-# After this many such seconds the process is starved. It asks the other workers for connections,
-# and its jobs give up if it is stopping, or if they may be waiting for each other.
+# After this many such seconds the process is starved. Its jobs then give up if it is stopping, or
+# if they may be waiting for each other.
 STARVED_AFTER = 3.0
 # Seconds between two tries of the first job in line.
 FIRST_RETRY = 0.02
@@ -93,10 +95,23 @@ class Shortage:
         """Whether jobs are waiting, and none has got a connection for some seconds."""
         return bool(self._line) and monotonic() - self._stalled_since >= STARVED_AFTER
 
+    @property
+    def was_refused(self) -> bool:
+        """Whether this process itself was refused a connection in the last seconds."""
+        return monotonic() - self._refused_at < REPORT_FOR
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether jobs have waited for as long as they may, and are still being refused."""
+        has_waited = monotonic() - self._stalled_since >= LONGEST_WAIT
+        return self._has_given_up and has_waited and self.was_refused
+
     def note_refusal(self, error: BaseException) -> None:
         """Begin or prolong the shortage."""
         before, self._refused_at = self._refused_at, monotonic()
         self._prolong()
+        if self._refused_at - before > DURATION:
+            self._has_given_up = False
         if self._refused_at - before > LOG_AFTER:
             logger.warning(
                 "The database %r has no free connection: %s. The worker will use fewer, and jobs "
@@ -105,8 +120,8 @@ class Shortage:
                 one_line(error),
             )
 
-    def note_starved_worker(self, identity: str) -> None:
-        """Begin or prolong the shortage because another process is starved."""
+    def note_refused_worker(self, identity: str) -> None:
+        """Begin or prolong the shortage because another process was refused."""
         if not self.is_active:
             message = "Worker %s is short of connections to the database %r. Using fewer."
             logger.info(message, identity, self._alias)

@@ -14,7 +14,9 @@ from django.test import SimpleTestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Limit, Queue, policy, sql
 from django_nobroker.clock import monotonic
+from django_nobroker.reports import health
 from django_nobroker.signals import worker_started
+from django_nobroker.worker.maintenance.records import Heartbeat
 from django_nobroker.worker.runtime import scope, sessions, shortage
 from django_nobroker.worker.runtime.shortage import Shortage, shortage_of
 from django_nobroker.worker.writer import REFUSALS, CompletionWriter
@@ -237,6 +239,17 @@ class ShortageTests(Quiet, TransactionTestCase):
         with self.working(1, catch, max_jobs=1) as up:
             up.wait()
         self.assertEqual((fresh(job).attempts, fresh(job).snoozes), (0, 1))
+
+    @mock.patch.object(Heartbeat, "every", 0.0)
+    def test_health_check_fails_only_while_jobs_give_up(self):
+        with self.waiting(self.query) as (job, _):
+            eventually(lambda: "refused connections" in str(health.check("default").warnings))
+            self.assertTrue(health.check("default").ok)
+            with mock.patch.object(shortage, "LONGEST_WAIT", 0.1):
+                [problem] = eventually(lambda: health.check("default").problems)
+                self.assertIn("get no database connection", problem)
+                self.role.allow(PLENTY)
+                eventually(lambda: states(job) == ["done"] and health.check("default").ok)
 
     def test_other_errors_are_raised_at_once(self):
         def connect(job):
