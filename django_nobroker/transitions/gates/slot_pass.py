@@ -38,7 +38,7 @@ from .tally import Place, Tally
 from .tracking import Tracker
 from .urgency import BEHIND, NORMAL, Urgency
 
-# Claims cause no round. A key that has stopped ahead of them looks again after this time.
+# Claims cause no round. A key that waits for its jobs to be claimed is checked after this time.
 TOP_UP_AFTER = timedelta(seconds=0.5)
 # The gates of a pass by name, each with any one of its tickets.
 Gates = dict[str, Ticket]
@@ -317,8 +317,8 @@ class SlotPass:
         for position, ticket in enumerate(path):
             if ticket.state != HOLDING or (position < index and not ticket.is_slot):
                 continue
-            is_own = self._free(ticket) >= 0
-            if may_keep and is_own and self.tracker.slots.may_keep(entry, ticket):
+            is_within_count = self._free(ticket) >= 0
+            if may_keep and is_within_count and self.tracker.slots.may_keep(entry, ticket):
                 self.changes.remind(ticket, self.changes.now + KEEP_FOR)
                 continue
             self._give_back(ticket)

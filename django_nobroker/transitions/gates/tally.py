@@ -28,9 +28,11 @@ class Tally:
         self.is_counted = False
         # The slots in use, and how many of them blocked jobs keep.
         self._used = self.kept = 0
-        # How many slots may be in use before more jobs are claimed.
+        # Admission stops at this many used slots, so that at most `Capacities.ahead` jobs are
+        # unclaimed.
         self._ceiling = 0
-        # The urgency and the id of one admitted job from each queue and priority.
+        # Candidates to give way, as (urgency, id): the newest unclaimed job of each queue and
+        # priority, and those from `note_unclaimed`.
         self.admitted: list[tuple[Urgency, int]] = []
         # Those of them that this round has locked, the least urgent last.
         self.yielding: list[Entry] = []
