@@ -1,8 +1,8 @@
 """Conditions that stay cheap when PostgreSQL's statistics know nothing of a backlog.
 
-The planner then expects one row in each state. So it takes the index of a state for free, and joins
-two large sets by comparing every pair of rows. These forms rule out both. Other databases get the
-ordinary SQL.
+The planner then expects one row in each state. So it treats a scan of a state's index as free, and
+joins two large sets by comparing every pair of rows. These forms rule out both. Other databases get
+the ordinary SQL.
 """
 
 from __future__ import annotations

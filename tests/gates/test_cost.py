@@ -8,7 +8,7 @@ from django.test import TestCase, TransactionTestCase
 from django_nobroker import Limit, Queue, sql
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Ticket
-from django_nobroker.transitions.gates.admission import run_round
+from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import WorkerGatekeeper
 from django_nobroker.transitions.gates.timer import WorkerTimer
 from django_nobroker.worker import admitter
@@ -90,3 +90,28 @@ class PlannerTests(TestCase):
         Queue().pause()
         self.assertEqual(execute("SHOW enable_sort"), [("on",)])
         self.assertTrue(Queue().resume())
+
+
+@skipUnless(connection.vendor == "postgresql", "only its rounds change the planner's settings")
+class PlanTests(Fast, TransactionTestCase):
+    def test_round_reads_no_more_jobs_than_it_admits(self):
+        Queue("other").enqueue_many(range(5000))
+        for key in "abc":
+            Queue().enqueue(key, ordered=key)
+        run = AdmissionRound.run
+
+        def rows_read():
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT pg_stat_get_xact_tuples_returned('nobroker_job_pkey'::regclass)"
+                )
+                return cursor.fetchone()[0]
+
+        def counted_run(*args):
+            before = rows_read()
+            run(*args)
+            self.assertLess(rows_read() - before, 100)
+
+        with mock.patch.object(AdmissionRound, "run", counted_run):
+            run_round("default")
+        self.assertEqual(Queue().jobs.due().count(), 3)

@@ -149,6 +149,8 @@ class Backlog:
         states = "", "&state=blocked", "&state=due"
         for page in (
             *("job/", "job/?q=4711", "job/?queue=key", "job/failing/", "job/tasks/", "job/gates/"),
+            *("job/?since=2020-01-01", "job/?since=2020-01-01&q=echo"),
+            f"job/tasks/{echo.module_path}/",
             *("deadletter/", "deadletter/groups/", "queuecontrol/", "workerprocess/"),
             *("batchrecord/", f"batchrecord/{self.batch.id}/change/"),
             *(f"job/?state={state}" for state in FILTERS),

@@ -1,7 +1,7 @@
 """Limits and rates: a job takes the slots of all its keys at once, or none.
 
-Until then it waits in the line of one gate that is full, and holds nothing that another job could
-use. Lines are ordered by urgency, then by when each job reached the gate. Urgency is priority,
+Until then it waits in the line of one gate that is full, and holds no slot unless overtaken.
+Lines are ordered by urgency, then by when each job reached the gate. Urgency is priority,
 except that the jobs which `idle_keys` has set aside come last. Until it is leased, an admitted
 job gives its slots to a more urgent one, and keeps its place both in the line and in its queue.
 

@@ -63,7 +63,7 @@ class Aside:
         return Urgency(NORMAL if tier == BEHIND else tier, job.rank)
 
     def of_holder(self, job: Entry) -> Urgency:
-        """Like `of_admitted`, but BEHIND also applies if the search has told the job to give way."""
+        """Like `of_admitted`, but BEHIND also applies if the job was told to give way."""
         return self.of_waiter(job) if job.id in self.unclaimed else self.of_admitted(job)
 
 
