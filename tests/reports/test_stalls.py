@@ -38,7 +38,10 @@ from tests.support.workbench import Bench
 class HealthCase(Quiet, TestCase):
     def setUp(self):
         super().setUp()
-        self.worker = WorkerProcess.objects.create(identity="running", queues="*")
+        # With the current time, it would count as gone during a slow test.
+        self.worker = WorkerProcess.objects.create(
+            identity="running", queues="*", heartbeat_at=Ahead(HOUR)
+        )
 
     def backlog(self, queue="mail", count=3):
         jobs = Queue(queue).enqueue_many(range(count))

@@ -294,10 +294,11 @@ class ShortageTests(Quiet, TransactionTestCase):
         other = dict(connections.settings["default"])
         self.enterContext(mock.patch.dict(connections.settings, other=other))
         self.enterContext(mock.patch.object(type(self), "databases", {"default", "other"}))
-        with self.working(PLENTY, query):
+        usual = 5 if sql.dialect(connection).can_listen(connection) else 4
+        with self.working(PLENTY, query, concurrency=2):
             self.assert_run_once(self.queue.enqueue("default"))
-            eventually(lambda: self.role.connections == 3)
-            self.role.allow(3)
+            eventually(lambda: self.role.connections == usual)
+            self.role.allow(usual)
             self.assert_run_once(self.queue.enqueue("other"))
 
     def test_refusal_on_an_unmanaged_thread_begins_a_shortage(self):
