@@ -13,7 +13,7 @@ from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.lookups import In
 
-from .membership import ROW_BY_ROW
+from .membership import ROW_BY_ROW, hashed_in
 from .tickets import Ticket
 
 
@@ -41,17 +41,10 @@ class InIds(_InSubquery):
     """The field has one of the job IDs that a queryset selects."""
 
     def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
-        """Scan the range of the IDs, and look each row up in a hash table, like `MemberOf`."""
         if ROW_BY_ROW in compiler.query.annotations:
             return self.as_sql(compiler, connection)
         column = self.process_lhs(compiler, connection)[0]
-        query, params = self.process_rhs(compiler, connection)
-        ids = f"FROM unnest(ARRAY{query}) AS found"
-        sql = (
-            f"({column} BETWEEN (SELECT MIN(found) {ids}) AND (SELECT MAX(found) {ids})"
-            f" AND ({column} IN (SELECT found {ids})) IS TRUE)"
-        )
-        return sql, [*params] * 3
+        return hashed_in(column, *self.process_rhs(compiler, connection))
 
 
 class InArray(_InSubquery):

@@ -5,7 +5,7 @@ A planner has no statistics on a new batch, and expects it to have one member.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from django.db import models
@@ -36,16 +36,10 @@ class MemberOf(models.Lookup):
         return f"{pk} IN (SELECT m.job {members})", [self.rhs]
 
     def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
-        """Scan the range of the members' ids, and look each job up in a hash table."""
         if ROW_BY_ROW in compiler.query.annotations:
             return self.as_sql(compiler, connection)
         pk, members = self.process_lhs(compiler, connection)[0], _members(connection)
-        # IS TRUE rules out a join, and unnest() hides a size that might seem too large to hash.
-        sql = (
-            f"({pk} BETWEEN (SELECT MIN(m.job + 0) {members}) AND (SELECT MAX(m.job + 0) {members})"
-            f" AND ({pk} IN (SELECT unnest(ARRAY(SELECT m.job {members})))) IS TRUE)"
-        )
-        return sql, [self.rhs] * 3
+        return hashed_in(pk, f"(SELECT m.job {members})", [self.rhs])
 
 
 class Among(models.Lookup):
@@ -63,6 +57,17 @@ class Among(models.Lookup):
         ids = self.rhs.intersection(few.value) if few and few.value else self.rhs
         listed = ", ".join(f"{pk:d}" for pk in sorted(ids)) or "NULL"
         return f"{self.process_lhs(compiler, connection)[0]} IN ({listed})", []
+
+
+def hashed_in(column: str, subquery: str, params: Sequence[Any]) -> tuple[str, list[Any]]:
+    """Return PostgreSQL's `column IN subquery` as a scan of the ids' range and a hash lookup."""
+    # IS TRUE rules out a join, and unnest() hides a size that might seem too large to hash.
+    ids = f"FROM unnest(ARRAY{subquery}) AS found"
+    sql = (
+        f"({column} BETWEEN (SELECT MIN(found) {ids}) AND (SELECT MAX(found) {ids})"
+        f" AND ({column} IN (SELECT found {ids})) IS TRUE)"
+    )
+    return sql, [*params] * 3
 
 
 def _members(connection: BaseDatabaseWrapper) -> str:
