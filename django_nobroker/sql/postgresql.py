@@ -101,6 +101,8 @@ class PostgreSQL(SharedDialect):
     ticket_lines = """SELECT position - 1, first.*
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lines(line, position),
   LATERAL ({} LIMIT (line->>3)::int) AS first"""
+    # If the order began with the job, the planner might walk the index of jobs for each line.
+    tickets_in_state = "state BETWEEN {0} AND {0} ORDER BY state, job, id"
     skips_by_recursion = True
 
     # Enqueueing

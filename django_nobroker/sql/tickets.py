@@ -207,11 +207,8 @@ def read_lines(
 ) -> dict[Line, list[int]]:
     """Return the lowest job ids of each line that isn't empty; 0 is a ticket without a job."""
     table = _table(dialect, connection, "nobroker_ticket_gate")
-    rest = "= {2} ORDER BY job, id"
-    if dialect.ticket_lines:
-        # If the order began with the job, PostgreSQL might walk the index of jobs for each line.
-        rest = "BETWEEN {2} AND {2} ORDER BY state, job, id"
-    select = f"SELECT job FROM {table} WHERE gate = {{0}} AND kind = {{1}} AND state {rest}"
+    in_state = dialect.tickets_in_state.format("{2}")
+    select = f"SELECT job FROM {table} WHERE gate = {{0}} AND kind = {{1}} AND {in_state}"
     found = _read_each(dialect, connection, lines, select)
     return {line: sorted(job or 0 for (job,) in rows) for line, rows in found.items()}
 
