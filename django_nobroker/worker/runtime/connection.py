@@ -9,12 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeVar
 
-from django.db import (
-    DataError,
-    Error,
-    IntegrityError,
-    connections,
-)
+from django.db import DataError, Error, IntegrityError, connections
 from django.db.utils import NotSupportedError
 
 from ... import sql

@@ -7,10 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from django.db import (
-    Error,
-    connections,
-)
+from django.db import Error, connections
 
 from ... import sql
 from .shortage import shortage_of

@@ -6,9 +6,7 @@ import threading
 from contextlib import suppress
 from typing import Any
 
-from django.db import (
-    connections,
-)
+from django.db import connections
 
 from ... import sql
 

@@ -9,9 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 
-from django.db import (
-    connections,
-)
+from django.db import connections
 
 from ... import sql
 from .watchdog import waiting
