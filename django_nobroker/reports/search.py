@@ -13,7 +13,7 @@ from typing import Any
 
 from django.apps import apps
 from django.db import connections
-from django.db.models import Count, OuterRef, Q, Subquery, Value
+from django.db.models import Count, F, OuterRef, Q, Subquery, Value
 from django.db.models.functions import Lower
 from django.db.models.lookups import Contains, EndsWith, Exact, IsNull
 
@@ -141,8 +141,11 @@ def _has_name(column: str, word: str) -> Q:
     """Match the last whole parts of a name: "mail" is not `send_mail`, nor 711 the order 4711."""
     # The plain lookup also matches the other names of a renamed task.
     found = Q(**{column: word}) | Q(Exact(Lower(column), Lower(Value(word))))
-    for separator in ".:":
-        found |= Q(EndsWith(Lower(column), Lower(Value(separator + word))))
+    # A dot in a subject's identifier separates nothing, or a masked one could be guessed in parts.
+    for separator in ":" if column == "subject" and ":" not in word else ".:":
+        end = Value(separator + word)
+        # On PostgreSQL, the column's collation changes the case of ASCII letters only.
+        found |= Q(EndsWith(Lower(column), Lower(end))) | Q(EndsWith(F(column), end))
     return found
 
 

@@ -77,24 +77,31 @@ def read_masked(
 
     With `most`, it stops after that many jobs, or once large payloads have used up BUDGET. It also
     stops after the first chunk that ends later than the monotonic time `until`.
-    `with_attempts` lets `read` call `attempt_errors`.
+    `with_attempts` lets `read` call `attempt_errors`. Jobs that have recovered get a second BUDGET,
+    after which the attempts of the large ones are left out.
     """
     found: dict[int, T | None] = {}
-    budget, ids = math.inf if most is None else BUDGET, islice(ids, most)
+    budget = recovered_budget = math.inf if most is None else BUDGET
+    ids = islice(ids, most)
     jobs = Job.objects.using(alias).only("task", "backend", "metadata_text", "error_class")
     # The attempts include the last traceback.
     with_last = with_tracebacks and not with_attempts
     while chunk := list(islice(ids, CHUNK)):
         rows = {job.pk: job for job in _with_small_texts(jobs.filter(Among(chunk)), with_last)}
-        failed = chunk if with_attempts else []
-        failures = attempt_failures(alias, failed, MAX_FETCHED, with_tracebacks=with_tracebacks)
+        searched = chunk if with_attempts else []
+        failures = attempt_failures(alias, searched, MAX_FETCHED, with_tracebacks=with_tracebacks)
         for pk in chunk:
-            if job := rows.pop(pk, None):
-                job.attempt_failures = failures.get(pk, ())
-            has_error = job and (job.error_start or job.attempt_failures)
-            if job and job.small_payload is None and has_error and not with_secrets:
-                budget -= _fetch_payload(job)
-                job = job if job.holds("payload_text") else None
+            job = rows.pop(pk, None)
+            if job and job.small_payload is None and not with_secrets:
+                if job.error_start:
+                    budget -= _fetch_payload(job)
+                    job = job if job.holds("payload_text") else None
+                elif pk in failures and recovered_budget > 0:
+                    recovered_budget -= _fetch_payload(job)
+            if job:
+                # Without its payload, a job's errors can't be masked.
+                is_readable = with_secrets or job.holds("payload_text")
+                job.attempt_failures = failures.get(pk, ()) if is_readable else ()
             found[pk] = job and read(
                 job, _masked_error(job, JobTexts(job, with_secrets=with_secrets))
             )

@@ -81,6 +81,14 @@ class NameTests(SearchCase):
     def test_subject_that_is_no_model_is_found_by_its_last_part(self):
         self.assert_finds([ended(subject="ticket:A-17")], "a-17")
 
+    def test_last_part_of_a_subject_may_have_capitals_outside_ascii(self):
+        self.assert_finds([ended(subject="customer:Özdemir")], "Özdemir")
+
+    def test_identifier_in_a_subject_matches_only_as_a_whole(self):
+        job = ended(subject="files.report:sales.q17")
+        self.assert_finds([job], "sales.q17", "report:sales.q17")
+        self.assert_finds([], "q17")
+
     def test_task_is_found_by_whole_parts_of_its_path(self):
         job = ended(task="shop.tasks.send_mail")
         ended(task="shop.tasks.resend_mail")
@@ -107,6 +115,17 @@ class AttemptTests(SearchCase):
         job = ended(wrapped("No route"))
         Queue().enqueue_many(range(3))
         self.assert_finds([job], "no route")
+
+    @mock.patch.object(summaries, "BUDGET", summaries.MAX_FETCHED)
+    def test_recovered_jobs_with_large_payloads_do_not_end_the_search(self):
+        older = ended(Failure("X", "outage"), payload={"name": "Ann"})
+        large = [
+            ended(Failure("X", "outage"), payload="x" * summaries.MAX_FETCHED) for _ in range(3)
+        ]
+        self.assertEqual(self.listed(q="ann"), [older])
+        self.assertEqual(self.listed(q="outage"), [large[-1], older])
+        rows = as_json("list", "--search", "outage")
+        self.assertEqual([row["id"] for row in rows], [*large[::-1], older])
 
     @mock.patch.object(scanning, "MASKED", 1)
     def test_superuser_searches_the_messages_of_the_whole_scan_window(self):
