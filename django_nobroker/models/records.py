@@ -99,9 +99,10 @@ class WorkerProcess(PinnedModel):
 
     # The prefix of an identity that stands for all HTTP workers of one client and queue.
     HTTP = "http:"
-    # Appended to `versions` for other workers, the health check and people: the first after a
-    # refused connection, and the second while jobs are giving up their wait for one.
+    # Appended to `versions` for other workers, the health check and people: after a refused
+    # connection, while jobs wait and none of them has one, and while they give up that wait.
     SHORT = " (short of connections)"
+    STARVED = " (waiting for connections)"
     EXHAUSTED = " (out of connections)"
 
     # As in the `leased_by` of its jobs.

@@ -213,9 +213,10 @@ def _check_workers(health: Health) -> None:
 
 def _check_connections(health: Health, workers: Sequence[Any]) -> None:
     remedy = _("Allow more connections, or lower --concurrency or --processes.")
+    refused = (WorkerProcess.SHORT, WorkerProcess.STARVED)
     for found, remark, message in (
         (health.problems, WorkerProcess.EXHAUSTED, _("Jobs on %s get no database connection.")),
-        (health.warnings, WorkerProcess.SHORT, _("The database has refused connections to %s.")),
+        (health.warnings, refused, _("The database has refused connections to %s.")),
     ):
         names = [worker.identity for worker in workers if worker.versions.endswith(remark)]
         _report(found, names, f"{message} {remedy}")

@@ -62,6 +62,7 @@ def on_new_session(connection: Any) -> Iterator[None]:
 
 def adopt(connection: Any, driver: Any) -> bool:
     """Open a Django connection on an existing session, as a pool does; return whether it worked."""
+    get_new_connection = connection.get_new_connection
     connection.get_new_connection = lambda params: driver
     try:
         connection.ensure_connection()
@@ -69,7 +70,7 @@ def adopt(connection: Any, driver: Any) -> bool:
         # Receivers of connection_created may raise anything.
         return False
     finally:
-        del connection.get_new_connection
+        connection.get_new_connection = get_new_connection
     return True
 
 

@@ -33,7 +33,7 @@ from .renewal import Renewer, visibility_timeouts
 from .runtime import process
 from .runtime.query_timeout import cut_overdue
 from .runtime.sessions import close_idle, log_connection_needs
-from .runtime.shortage import shortage_of
+from .runtime.shortage import close_all_kept, shortage_of
 from .runtime.threads import WorkerThread
 from .runtime.watchdog import Watchdog
 from .shutdown import Shutdown
@@ -119,7 +119,10 @@ class Run:
             else:
                 with telemetry.silence():
                     log_connection_needs(connections[context.alias], context.options.concurrency)
-                neutral_context().run(self._serve)
+                try:
+                    neutral_context().run(self._serve)
+                finally:
+                    close_all_kept()
 
     @contextmanager
     def _announced(self, *, inline: bool) -> Iterator[None]:

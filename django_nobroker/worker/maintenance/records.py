@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+import math
+from functools import lru_cache, reduce
+from operator import or_
 from typing import Any
 
 from django.db.models import Q
 
 from ... import sql
-from ...clock import Ahead, Now
+from ...clock import Ahead, Now, monotonic
 from ...fields import KeyField
 from ...models import GONE_AFTER, HEARTBEAT_EVERY, WorkerProcess
 from ..context import Context
 from ..runtime.connection import WorkerConnection
-from ..runtime.shortage import shortage_of
+from ..runtime.sessions import has_job_connection
+from ..runtime.shortage import shortage_of, shortages_like
 from .base import MaintenanceTask
+
+# Seconds between heartbeats in a shortage, when workers take turns by what they report.
+IN_SHORTAGE_EVERY = 2.0
+_NEEDY = (WorkerProcess.STARVED, WorkerProcess.EXHAUSTED)
+_REMARKS = (WorkerProcess.SHORT, *_NEEDY)
 
 
 class Heartbeat(MaintenanceTask):
@@ -28,20 +36,24 @@ class Heartbeat(MaintenanceTask):
         super().__init__(context, db)
         self._queues = context.process.queues
         self._versions = context.process.versions
-        self._remark = ""
+        self._ran_at = -math.inf
 
     def run_if_due(self) -> None:
-        if not self._remark and shortage_of(self.context.alias).was_refused:
-            self.due_at = 0.0
+        if shortage_of(self.context.alias).is_active:
+            self.due_at = min(self.due_at, self._ran_at + IN_SHORTAGE_EVERY)
         super().run_if_due()
 
     def run(self) -> None:
-        shortage = shortage_of(self.context.alias)
-        if shortage.is_exhausted:
-            self._remark = WorkerProcess.EXHAUSTED
-        else:
-            self._remark = WorkerProcess.SHORT if shortage.was_refused else ""
+        self._ran_at = monotonic()
         self.db.run(self._beat)
+
+    def _remark(self) -> str:
+        shortages = shortages_like(self.context.alias)
+        if any(one.is_exhausted for one in shortages):
+            return WorkerProcess.EXHAUSTED
+        if any(one.is_starved and not has_job_connection(one.alias) for one in shortages):
+            return WorkerProcess.STARVED
+        return WorkerProcess.SHORT if any(one.was_refused for one in shortages) else ""
 
     def _beat(self) -> None:
         context, process = self.context, self.context.process
@@ -55,7 +67,7 @@ class Heartbeat(MaintenanceTask):
             else None,
             "running": context.claimed_jobs.running,
             "queues": process.queues,
-            "versions": self._versions + self._remark,
+            "versions": self._versions + self._remark(),
         }
         if not workers.filter(pk=process.pk).update(**values):
             # Another worker has removed the row, or this is the first tick. The new row needs new
@@ -67,13 +79,17 @@ class Heartbeat(MaintenanceTask):
 
     def _read_others(self) -> None:
         context, process = self.context, self.context.process
-        is_free = {}
-        for raw, running, slots, is_peer, is_short in _up(context.alias, process.queues).rows():
-            identity = KeyField.from_raw(raw) or ""
+        is_free, is_needed = {}, False
+        for raw, running, slots, is_peer, text in _up(context.alias, process.queues).rows():
+            identity, versions = (KeyField.from_raw(one) or "" for one in (raw, text))
             if is_peer:
                 is_free[identity] = running < slots
-            if is_short and identity != process.pk:
+            if versions.endswith(_REMARKS) and identity != process.pk:
                 shortage_of(context.alias).note_refused_worker(identity)
+                is_needed |= versions.endswith(_NEEDY)
+        for shortage in shortages_like(context.alias):
+            # A stopping worker has little time, and will soon free all its connections.
+            shortage.note_starved_workers(is_needed and not context.is_stopping)
         free = sum(is_free[one] for one in is_free if one != process.pk)
         context.peers.update(len(is_free), sum(one < process.pk for one in is_free), free)
 
@@ -82,13 +98,12 @@ class Heartbeat(MaintenanceTask):
 def _up(alias: str, queues: str) -> sql.Precompiled:
     """Return the query for the live workers that serve the same queues or lack connections."""
     is_peer = Q(queues=queues)
-    is_short = Q(versions__endswith=WorkerProcess.SHORT)
-    is_short |= Q(versions__endswith=WorkerProcess.EXHAUSTED)
+    is_short = reduce(or_, (Q(versions__endswith=remark) for remark in _REMARKS))
     up = WorkerProcess.objects.using(alias).up().filter(is_peer | is_short)
     up = up.exclude(identity__startswith=WorkerProcess.HTTP)
-    rows: Any = up.annotate(is_peer=is_peer, is_short=is_short)
+    rows: Any = up.annotate(is_peer=is_peer)
     return sql.Precompiled.of(
-        rows.values_list("pk", "running", "concurrency", "is_peer", "is_short")
+        rows.values_list("pk", "running", "concurrency", "is_peer", "versions")
     )
 
 

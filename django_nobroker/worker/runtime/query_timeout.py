@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from django.db import InterfaceError, OperationalError
@@ -73,6 +73,14 @@ class QueryTimeout:
         """Increase the timeout for the next call."""
         self._cut_at = _watch.now
         self._seconds = min(LONGEST_TIMEOUT, 2 * self._seconds)
+
+
+def ping(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether an open connection works."""
+    # Always with the shortest timeout, because giving up only costs a new connection.
+    with suppress(Exception), QueryTimeout().on(connection):
+        return bool(connection.is_usable())
+    return False
 
 
 class _Wait:

@@ -13,8 +13,9 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from copy import copy
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -29,8 +30,9 @@ from ...sql.statements import LOCAL, SET_SEARCH_PATH, changes_session
 from . import unmanaged
 from .caches import ThreadCaches
 from .connection import last_break
-from .query_timeout import QueryTimeout
-from .shortage import shortage_of
+from .kept import KeptConnection
+from .query_timeout import QueryTimeout, ping
+from .shortage import all_shortages, shortage_of
 from .thread_connection import discard, is_own_thread
 
 if TYPE_CHECKING:
@@ -64,8 +66,19 @@ def _track(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
 
 def close_idle() -> None:
     """Close the connections that idle threads should give back, without waiting for that."""
-    found = [reference() for reference in _managed.keyrefs()]
-    sql.call_all([one.close_surplus for one in found if one and one.surplus()], timeout=0)
+    sql.call_all([one.close_surplus for one in _all_managed() if one.surplus()], timeout=0)
+    for shortage in all_shortages():
+        shortage.close_kept_if_needed()
+
+
+def has_job_connection(alias: str) -> bool:
+    """Return whether a thread that the worker manages is connected to a database."""
+    watches = (watch for one in _all_managed() for watch in one.all())
+    return any(watch.session is not None and watch.connection.alias == alias for watch in watches)
+
+
+def _all_managed() -> list[Sessions]:
+    return [one for reference in _managed.keyrefs() if (one := reference())]
 
 
 def all_open() -> dict[Any, sql.Session]:
@@ -86,7 +99,10 @@ class Watch:
         # django-tenants keeps the current tenant here, and tells the server at the next query.
         self.schema_name = getattr(connection, "schema_name", None)
         self.is_dirty = self.has_other_path = self._is_ended = False
+        # What the driver was given to open the session, if that is known.
+        self.params: Mapping[str, Any] | None = None
         self._owner = owner
+        self._open, connection.get_new_connection = connection.get_new_connection, self.open
         self._connect, connection.connect = connection.connect, self.connect
         self._close, connection.close = connection.close, self.close
         connection.execute_wrappers.insert(0, self)
@@ -119,8 +135,7 @@ class Watch:
             self._connect()
         # Every session in a pool may be dead.
         for _ in range(sql.pool_size(self.connection) or 0):
-            scoped = self._owner.scoped
-            if self.ping() if scoped is None else scoped.time_ping(self.ping):
+            if self._timed(self.ping):
                 break
             self._close_driver()
             self._close()
@@ -137,6 +152,34 @@ class Watch:
     def _connect_once(self) -> None:
         with self.connection.wrap_database_errors:
             self._connect()
+
+    def open(self, params: Mapping[str, Any]) -> Any:
+        """Return a driver's connection: the one that the process has kept, or else a new one."""
+        self.params = copy(params)
+        if (kept := shortage_of(self.connection.alias).take_kept()) is not None:
+            with closing(kept):
+                if self._timed(lambda: kept.fits(params)):
+                    return kept.detach()
+        return self._open(params)
+
+    def _timed(self, check: Callable[[], bool]) -> bool:
+        scoped = self._owner.scoped
+        return check() if scoped is None else scoped.time_ping(check)
+
+    def pass_on(self) -> None:
+        """Leave the session to the next job if it is the process's last. Call it before closing."""
+        connection, shortage = self.connection, shortage_of(self.connection.alias)
+        if not shortage.is_active or sql.pool_size(connection) is not None:
+            return
+        is_reusable = connection.autocommit and self.is_clean() and self.reset()
+        # Before the others are counted, or two threads could each rely on the other.
+        session, self.session = self.session, None
+        if shortage.gives_way() or has_job_connection(connection.alias):
+            return
+        if is_reusable and session is not None and self.params is not None:
+            kept = KeptConnection(connection, self.params)
+            _sessions[kept.holder] = session
+            shortage.keep(kept)
 
     def close(self) -> None:
         # The reverse order of interrupt(), so that one of the two always sees the other.
@@ -157,10 +200,7 @@ class Watch:
         return self.session
 
     def ping(self) -> bool:
-        # Always with the shortest timeout, because giving up only costs a new connection.
-        with suppress(Exception), QueryTimeout().on(self.connection):
-            return bool(self.connection.is_usable())
-        return False
+        return ping(self.connection)
 
     def reset(self) -> bool:
         """Restore the search path if it was changed; return whether it is the original now."""
@@ -262,12 +302,14 @@ class Sessions:
             for connection in surplus if self._idle_since < math.inf else ():
                 connection.inc_thread_sharing()
                 with suppress(Exception):
+                    self._watches[connection.alias].pass_on()
                     connection.close()
                 connection.dec_thread_sharing()
 
     def close_scarce(self) -> None:
         """Close the connections to databases that have too few, and leave the others alone."""
         for alias in self._scarce():
+            self._watches[alias].pass_on()
             self._replace(alias)
 
     def holds_scarce(self) -> bool:
@@ -330,6 +372,7 @@ class Sessions:
             connection.queries_log.clear()
             is_pooled = sql.pool_size(connection) is not None
             if not is_pooled and shortage_of(connection.alias).is_active:
+                watch.pass_on()
                 self._replace(connection.alias)
             elif watch.has_other_path:
                 self._reset(watch)
@@ -357,6 +400,7 @@ class Sessions:
         elif watch.reset():
             driver, old.connection = old.connection, None
         self._replace(old.alias)
+        self._watches[old.alias].params = watch.params
         if driver is not None and not sql.adopt(connections[old.alias], driver):
             self._replace(old.alias)
 

@@ -20,6 +20,9 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
     a thread that a   until it closes it         the same             raises
     job has started
 
+In a shortage, the last connection of a process's jobs isn't closed, but kept for its next job. It
+is closed only for the worker's own threads, or for another process whose jobs have none.
+
 A process that was never refused may hold what another process or the site lacks. It learns of the
 shortage from the heartbeats of the others; see `maintenance.records`.
 """
@@ -31,6 +34,7 @@ import math
 import os
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from django.db import Error, connections
@@ -38,6 +42,7 @@ from django.db import Error, connections
 from ... import sql
 from ...clock import monotonic
 from ...sql.refusals import one_line
+from .kept import KeptConnection
 
 logger = logging.getLogger("django_nobroker")
 
@@ -57,6 +62,10 @@ FIRST_RETRY = 0.02
 LONGEST_RETRY = 0.5
 # Seconds for which no job connects after the worker has lost its own connection or was refused one.
 WORKER_FIRST_FOR = 2.0
+# Seconds after which a worker without a connection gets the one that is kept for jobs.
+WORKER_WAIT = 1.0
+# Seconds for which no job connects after one has left its connection to another process.
+OTHERS_FIRST_FOR = 2 * LONGEST_RETRY
 
 
 class Waiter(Protocol):
@@ -76,8 +85,13 @@ class Shortage:
     """Whether one database is short of connections, and the threads that wait for one."""
 
     def __init__(self, alias: str) -> None:
-        self._alias = alias
-        self._refused_at = self._ends_at = self._worker_first_until = -math.inf
+        self.alias = alias
+        self._refused_at = self._ends_at = -math.inf
+        self._worker_first_until = self._others_first_until = -math.inf
+        self._worker_lost_at = math.inf
+        self._kept: list[KeptConnection] = []
+        # Whether the jobs of another process have no connection, and none was left to them yet.
+        self._is_wanted = False
         # Only the first in line tries to connect, because each refusal costs the server a login.
         self._line: list[Waiter] = []
         # When the line formed or last moved. Giving up doesn't move it, or a stopping worker would
@@ -116,7 +130,7 @@ class Shortage:
             logger.warning(
                 "The database %r has no free connection: %s. The worker will use fewer, and jobs "
                 "will wait for one. Allow more connections, or lower --concurrency or --processes.",
-                self._alias,
+                self.alias,
                 one_line(error),
             )
 
@@ -124,17 +138,50 @@ class Shortage:
         """Begin or prolong the shortage because another process was refused."""
         if not self.is_active:
             message = "Worker %s is short of connections to the database %r. Using fewer."
-            logger.info(message, identity, self._alias)
+            logger.info(message, identity, self.alias)
         self._prolong()
+
+    def note_starved_workers(self, found: bool) -> None:
+        """Record whether the jobs of another process are waiting, and have no connection at all."""
+        self._is_wanted = found
 
     def note_worker_disconnected(self) -> None:
         """Leave the next free connection to the worker, which needs it to renew leases."""
+        self._worker_lost_at = min(self._worker_lost_at, monotonic())
         if self.is_active:
             self._worker_first_until = monotonic() + WORKER_FIRST_FOR
 
     def note_worker_connected(self) -> None:
         """Let jobs connect again."""
-        self._worker_first_until = -math.inf
+        self._worker_first_until, self._worker_lost_at = -math.inf, math.inf
+
+    def gives_way(self) -> bool:
+        """Return whether to close a connection that no job is using, and if so, let others try."""
+        if self._is_wanted:
+            self._is_wanted, self._others_first_until = False, monotonic() + OTHERS_FIRST_FOR
+            return True
+        return monotonic() - self._worker_lost_at >= WORKER_WAIT
+
+    def keep(self, kept: KeptConnection) -> None:
+        """Keep a connection for the next job, instead of any earlier one."""
+        self.close_kept()
+        self._kept.append(kept)
+
+    def take_kept(self) -> KeptConnection | None:
+        """Return the connection that is kept, if any, and forget it."""
+        with suppress(IndexError):
+            return self._kept.pop()
+        return None
+
+    def close_kept(self) -> None:
+        """Close the connection that is kept, if any."""
+        while kept := self.take_kept():
+            kept.close()
+
+    def close_kept_if_needed(self) -> None:
+        """Close it if the worker or another process is waiting for a connection."""
+        if self._kept and self.gives_way():
+            self.close_kept()
 
     def connect(self, connect: Callable[[], None], waiter: Waiter) -> None:
         """Call `connect`, in turn with other threads. Raise its refusal if the wait is too long."""
@@ -148,7 +195,7 @@ class Shortage:
         self._line.insert(0 if waiter.holds_scarce() else len(self._line), waiter)
         try:
             while self._may_wait(waiter, arrived) and waiter.pause(self._pause_of(waiter)):
-                if self._line[0] is waiter and monotonic() >= retry_at:
+                if self._line[0] is waiter and (self._kept or monotonic() >= retry_at):
                     if self._try(connect):
                         return
                     delay = min(2 * delay, LONGEST_RETRY)
@@ -160,7 +207,7 @@ class Shortage:
         connect()
 
     def _try(self, connect: Callable[[], None]) -> bool:
-        if monotonic() < self._worker_first_until:
+        if monotonic() < max(self._worker_first_until, self._others_first_until):
             return False
         try:
             connect()
@@ -168,6 +215,9 @@ class Shortage:
             if not sql.is_refusal(error):
                 raise
             self.note_refusal(error)
+            for other in shortages_like(self.alias):
+                if other is not self:
+                    other.close_kept()
             return False
         self._stalled_since, self._has_given_up = monotonic(), False
         return True
@@ -182,11 +232,8 @@ class Shortage:
         return min(FIRST_RETRY / 2 * (1 + self._line.index(waiter)), LONGEST_RETRY)
 
     def _prolong(self) -> None:
-        self._ends_at = monotonic() + DURATION
-        # Their connections count towards the same limit, though none of them may be refused.
-        for alias in list(connections):
-            if alias != self._alias and _account(alias) == _account(self._alias):
-                shortage_of(alias)._ends_at = self._ends_at
+        for shortage in {self, *shortages_like(self.alias)}:
+            shortage._ends_at = monotonic() + DURATION
 
 
 def _account(alias: str) -> list[object]:
@@ -205,9 +252,28 @@ def shortage_of(alias: str) -> Shortage:
     return _shortages.get(alias) or _shortages.setdefault(alias, Shortage(alias))
 
 
+def shortages_like(alias: str) -> list[Shortage]:
+    """Return the states of the databases with this one's server and user, and so its limit."""
+    return [shortage_of(one) for one in list(connections) if _account(one) == _account(alias)]
+
+
+def all_shortages() -> list[Shortage]:
+    """Return the states of all databases that this process has used."""
+    return list(_shortages.values())
+
+
 def note_job_error(alias: str, error: BaseException) -> None:
     """Begin a shortage if a thread that the worker doesn't manage was refused a connection."""
+    if not sql.is_refusal(error):
+        return
     # The error doesn't name its database. One that is known to be full explains it.
-    is_explained = any(one.is_active for one in list(_shortages.values()))
-    if sql.is_refusal(error) and not is_explained:
+    if not any(one.is_active for one in all_shortages()):
         shortage_of(alias).note_refusal(error)
+    # Such a thread can't use a kept connection.
+    close_all_kept()
+
+
+def close_all_kept() -> None:
+    """Close the connections that this process keeps for its jobs."""
+    for shortage in all_shortages():
+        shortage.close_kept()

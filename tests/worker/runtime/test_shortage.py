@@ -5,6 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from unittest import mock, skipIf, skipUnless
 
@@ -14,8 +15,10 @@ from django.test import SimpleTestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Limit, Queue, policy, sql
 from django_nobroker.clock import monotonic
+from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import health
 from django_nobroker.signals import worker_started
+from django_nobroker.worker.maintenance import records
 from django_nobroker.worker.maintenance.records import Heartbeat
 from django_nobroker.worker.runtime import scope, sessions, shortage
 from django_nobroker.worker.runtime.shortage import Shortage, shortage_of
@@ -38,7 +41,7 @@ class ShortageTests(Quiet, TransactionTestCase):
         # The test's own connection keeps its settings.
         limited = connection.settings_dict | self.role.settings
         self.enterContext(mock.patch.dict(connections.settings, default=limited))
-        self.queue, self.runs = Queue(), []
+        self.queue, self.runs, self.sessions = Queue(), [], []
 
     def query(self, job):
         self.runs.append(job.pk)
@@ -285,7 +288,7 @@ class ShortageTests(Quiet, TransactionTestCase):
             site.close()
             self.assert_run_once(held_up)
 
-    @mock.patch.object(shortage, "STARVED_AFTER", HOUR)
+    @mock.patch.multiple(shortage, STARVED_AFTER=HOUR, REPORT_FOR=HOUR)
     def test_worker_makes_room_for_a_second_database_of_the_same_user(self):
         def query(job):
             self.runs.append(job.pk)
@@ -300,6 +303,18 @@ class ShortageTests(Quiet, TransactionTestCase):
             eventually(lambda: self.role.connections == usual)
             self.role.allow(usual)
             self.assert_run_once(self.queue.enqueue("other"))
+            eventually(lambda: "refused connections" in str(health.check("default").warnings))
+
+    def test_kept_connection_makes_room_for_a_second_database(self):
+        def query(job):
+            self.runs.append(job.pk)
+            connections["default" if job.payload == "first" else "other"].ensure_connection()
+
+        other = dict(connections.settings["default"])
+        self.enterContext(mock.patch.dict(connections.settings, other=other))
+        self.enterContext(mock.patch.object(type(self), "databases", {"default", "other"}))
+        with self.keeping(query):
+            self.assert_run_once(self.queue.enqueue(0))
 
     def test_refusal_on_an_unmanaged_thread_begins_a_shortage(self):
         self.queue.enqueue(0)
@@ -334,10 +349,89 @@ class ShortageTests(Quiet, TransactionTestCase):
                 eventually(lambda: self.role.connections <= 4)
             self.assert_run_once(*self.queue.enqueue_many(range(8)))
 
-    def test_idle_worker_keeps_one_connection_in_a_shortage(self):
+    def test_idle_worker_keeps_two_connections_in_a_shortage(self):
         with self.after_burst():
             shortage_of("default").note_refusal(OperationalError(REFUSAL))
+            eventually(lambda: shortage_of("default")._kept and self.role.connections == 2)
+        self.assertEqual(shortage_of("default")._kept, [])
+
+    def note_session(self, job):
+        self.query(job)
+        self.sessions.append(sql.session_of(connections["default"]))
+
+    @contextmanager
+    def keeping(self, handler=None, limit=2, **options):
+        """Provide a worker in a shortage, which has kept the connection of its first job."""
+        shortage_of("default").note_refusal(OperationalError(REFUSAL))
+        with (
+            mock.patch.multiple(shortage, WORKER_WAIT=HOUR, DURATION=HOUR),
+            self.working(limit, handler or self.note_session, **options) as up,
+        ):
+            self.assert_run_once(self.queue.enqueue("first"))
+            eventually(lambda: shortage_of("default")._kept)
+            yield up
+
+    def test_last_connection_is_never_left_to_the_site(self):
+        async def on_thread(job):
+            await asyncio.to_thread(self.note_session, job)
+
+        for handler, slots in ((self.note_session, 1), (self.note_session, 8), (on_thread, 8)):
+            self.sessions.clear()
+            with self.subTest(handler.__name__, slots=slots):
+                with self.keeping(handler, concurrency=slots):
+                    self.assert_run_once(*self.queue.enqueue_many(range(12), max_attempts=1))
+                self.assertEqual(len({id(session.driver) for session in self.sessions}), 1)
+
+    def test_kept_connection_that_has_died_fails_no_job(self):
+        with self.keeping(limit=PLENTY):
+            self.sessions[0].end()
+            self.assert_run_once(self.queue.enqueue(0, max_attempts=1))
+        self.assertIsNot(self.sessions[0].driver, self.sessions[1].driver)
+
+    def test_changed_session_is_not_kept(self):
+        def change(job):
+            self.note_session(job)
+            if job.payload == "change":
+                connections["default"].set_autocommit(False)
+
+        with self.keeping(change):
+            self.assert_run_once(self.queue.enqueue("change"))
+            self.assert_run_once(self.queue.enqueue("last"))
+        self.assertIsNot(self.sessions[1].driver, self.sessions[2].driver)
+
+    def test_job_that_switches_databases_does_not_get_the_kept_connection(self):
+        def switch(job):
+            own = connections["default"]
+            if job.payload == "switch":
+                own.settings_dict = own.settings_dict | {"NAME": "missing"}
+            self.query(job)
+
+        with self.keeping(switch, limit=PLENTY):
+            job = self.queue.enqueue("switch", max_attempts=1)
+            eventually(lambda: states(job) in (["done"], ["dead"]))
+        self.assertIn("missing", fresh(job).last_error)
+
+    @mock.patch.object(records, "IN_SHORTAGE_EVERY", 0.0)
+    @mock.patch.object(shortage, "STARVED_AFTER", 0.0)
+    def test_worker_reports_that_its_jobs_have_no_connection_until_they_do(self):
+        def versions():
+            return "".join(WorkerProcess.objects.values_list("versions", flat=True))
+
+        with mock.patch.object(Heartbeat, "every", HOUR), self.waiting(self.query) as (job, _):
+            eventually(lambda: versions().endswith(WorkerProcess.STARVED))
+            self.role.allow(2)
+            self.assert_run_once(job)
+            with mock.patch.object(shortage, "REPORT_FOR", 0.0):
+                eventually(lambda: "connections" not in versions())
+
+    def test_kept_connection_is_left_to_a_process_that_has_none(self):
+        with self.keeping():
+            other = WorkerProcess.objects.get()
+            other.pk, other.versions = "other", WorkerProcess.STARVED
+            other.heartbeat_at += timedelta(hours=1)
+            other.save(force_insert=True)
             eventually(lambda: self.role.connections == 1)
+            self.assert_run_once(self.queue.enqueue(0))
 
     @mock.patch.object(sessions, "CLOSE_AFTER", 0.0)
     def test_only_slot_keeps_its_connection(self):
@@ -396,6 +490,24 @@ class LineTests(Quiet, SimpleTestCase):
         self.now += shortage.LONGEST_WAIT
         for call in calls:
             self.assertEqual(str(call.exception(DEADLINE)), REFUSAL)
+
+    def test_kept_connection_is_closed_only_if_the_worker_stays_without_one(self):
+        self.shortage.keep(kept := mock.Mock())
+        self.shortage.note_worker_disconnected()
+        self.shortage.close_kept_if_needed()
+        kept.close.assert_not_called()
+        self.now += shortage.WORKER_WAIT
+        self.shortage.close_kept_if_needed()
+        kept.close.assert_called_once_with()
+
+    def test_jobs_pause_once_after_giving_way_to_another_process(self):
+        self.shortage.note_starved_workers(True)
+        self.assertEqual([self.shortage.gives_way() for _ in range(2)], [True, False])
+        self.free.release()
+        call = self.arrive("a")
+        self.assertEqual(self.connected, [])
+        self.now += shortage.OTHERS_FIRST_FOR
+        call.result(DEADLINE)
 
     def test_worker_connects_before_its_jobs(self):
         self.shortage.note_refusal(OperationalError(REFUSAL))
