@@ -148,6 +148,7 @@ def attempt_failures(
     rows = attempts.filter(job__in=ids).values_list(
         "pk", "job", "error_class", Left("message", length, output_field=text)
     )
+    # Sorted here, so that the planner doesn't walk the primary key.
     rows_in_order = sorted(rows)
     distinct = {(job, name, message or ""): pk for pk, job, name, message in rows_in_order}
     newest = {(job, name): pk for pk, job, name, _ in rows_in_order}

@@ -238,8 +238,8 @@ SELECT job.queue, job.priority, job.lease_losses, {self.due_in}, {self.begins_at
         # Lock the rows in ID order, so that two batches cannot deadlock: on a small table, the
         # UPDATE alone would lock them in physical order. IDs are returned only if some jobs were
         # not held. Without the + 0, a round would avoid the sort by reading all jobs in order.
-        # The hidden limit makes the planner expect one row, and ANY rules out merge and hash joins.
-        # That leaves it only a lookup of each ID, however small it believes the table to be.
+        # The planner can't see the value of the LIMIT, so it expects one row. ANY rules out merge
+        # and hash joins. That leaves only a lookup of each ID, however small the table seems.
         sql = f"""WITH given AS MATERIALIZED (
   SELECT batch.* FROM (SELECT * FROM unnest({arrays}) LIMIT {self.limit}) AS batch({names})
   JOIN {table} AS held ON held.id = ANY (ARRAY[batch.given_id]) AND held.fence = batch.given_fence

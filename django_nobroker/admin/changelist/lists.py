@@ -364,7 +364,7 @@ class JobList(ChangeList):
         spare = scanning.READ_SECONDS / 4 if _is_grouped(request) or "cause" in self.params else 0
         ids = list(ends)[:most]
         if self.searches_attempts and len(ends) > most:
-            # Few jobs have failed, so their errors can be searched further back.
+            # Also search the newest N jobs that have a failed attempt, which may be older.
             failed = jobs.filter(search.has_attempt()).values_list("pk", flat=True)[:most]
             ids = list(dict.fromkeys([*ids, *failed]))
         read = search.with_shown_text(
