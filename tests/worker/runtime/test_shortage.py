@@ -382,6 +382,36 @@ class ShortageTests(Quiet, TransactionTestCase):
                     self.assert_run_once(*self.queue.enqueue_many(range(12), max_attempts=1))
                 self.assertEqual(len({id(session.driver) for session in self.sessions}), 1)
 
+    def test_wait_for_the_kept_connection_does_not_count_towards_the_time_limit(self):
+        def query(job):
+            self.query(job)
+            if job.payload == "hold":
+                connected.set()
+                release.wait(DEADLINE)
+            elif job.payload == "wait":
+                times.append(waiter.own_time)
+
+        connected, release, times = threading.Event(), threading.Event(), []
+        with self.keeping(query, concurrency=2) as up:
+            self.queue.enqueue("hold")
+            self.assertTrue(connected.wait(DEADLINE))
+            job = self.queue.enqueue("wait", timeout=HOUR)
+            eventually(lambda: shortage_of("default")._line)
+            held = up.worker._latest_run.context.claimed_jobs.all()
+            [waiter] = [one for one in held if one.job.pk == job.pk]
+            eventually(lambda: waiter.own_time == waiter.own_time)
+            with mock.patch.object(scope, "monotonic", lambda: monotonic() + 2 * HOUR):
+                release.set()
+                self.assert_run_once(job)
+        self.assertLess(times[0], HOUR)
+
+    def test_nothing_is_kept_after_a_refusal_on_an_unmanaged_thread(self):
+        with self.keeping():
+            shortage.note_job_error("default", OperationalError(REFUSAL))
+            self.assert_run_once(self.queue.enqueue(0))
+            eventually(lambda: self.role.connections == 1)
+        self.assertIsNot(self.sessions[0].driver, self.sessions[1].driver)
+
     def test_kept_connection_that_has_died_fails_no_job(self):
         with self.keeping(limit=PLENTY):
             self.sessions[0].end()
