@@ -10,7 +10,7 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Job
 from django_nobroker.celery import commands, scheduler, worker
-from django_nobroker.worker.runtime.shortage import shortage_of
+from django_nobroker.worker.runtime.shortage import close_all_kept, shortage_of
 from tests.support.roles import Role, forget_shortages
 from tests.support.work import DEADLINE, Quiet, eventually
 
@@ -23,6 +23,7 @@ class ShortageTests(BridgeMixin, Quiet, TransactionTestCase):
         super().setUp()
         self.enterContext(forget_shortages())
         self.role = Role(self, 1)
+        self.addCleanup(close_all_kept)
         limited = connection.settings_dict | self.role.settings
         self.enterContext(mock.patch.dict(connections.settings, default=limited))
         self.site = self.enterContext(closing(connections.create_connection("default")))
@@ -41,7 +42,9 @@ class ShortageTests(BridgeMixin, Quiet, TransactionTestCase):
         self.addCleanup(thread.stop)
         self.free_connection_for_waiter()
         eventually(Job.objects.exists)
-        eventually(lambda: self.role.connections == 0)
+        # Between ticks, the only connection is the one that the process keeps for its jobs.
+        eventually(lambda: shortage_of("default")._kept)
+        eventually(lambda: close_all_kept() or self.role.connections == 0)
         self.assertTrue(thread._beat.is_held)
 
     def test_control_command_waits_for_a_connection(self):
