@@ -1,5 +1,6 @@
 """How many statements a job takes, without those that control transactions."""
 
+import math
 from unittest import mock, skipUnless
 
 from django.db import connection, transaction
@@ -7,7 +8,7 @@ from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, policy, tasks
 from django_nobroker.models import Job
-from django_nobroker.worker import completer
+from django_nobroker.worker import claimed_jobs, completer
 from django_nobroker.worker.claimed_jobs import Prefetch
 from tests.support.statements import Fast, counted
 from tests.support.work import Quiet, work
@@ -70,9 +71,10 @@ class WorkerTests(Fast, Quiet, TransactionTestCase):
         """Fail if a thousand jobs take more writing statements in each of three runs.
 
         The sizes of commits and claims would depend on the machine's speed, so the completer's
-        pause and the jobs' run time are given. A busy machine may still cause a release.
+        pause and the jobs' run time are given, and no job is released because it has waited.
         """
         self.enterContext(mock.patch.multiple(completer, REST=1000, PAUSE=1.0))
+        self.enterContext(mock.patch.object(claimed_jobs, "WAIT_FOR_SLOT", math.inf))
         ran = Prefetch.ran
         for _ in range(3):
             (enqueue or Queue().enqueue_many)(range(1000))
