@@ -81,7 +81,7 @@ def read_masked(
     after which the attempts of the large ones are left out.
     """
     found: dict[int, T | None] = {}
-    budget = recovered_budget = math.inf if most is None else BUDGET
+    payloads = _LargePayloads(math.inf if most is None else BUDGET)
     ids = islice(ids, most)
     jobs = Job.objects.using(alias).only("task", "backend", "metadata_text", "error_class")
     # The attempts include the last traceback.
@@ -93,11 +93,7 @@ def read_masked(
         for pk in chunk:
             job = rows.pop(pk, None)
             if job and job.small_payload is None and not with_secrets:
-                if job.error_start:
-                    budget -= _fetch_payload(job)
-                    job = job if job.holds("payload_text") else None
-                elif pk in failures and recovered_budget > 0:
-                    recovered_budget -= _fetch_payload(job)
+                job = payloads.fetch_if_needed(job, has_failures=pk in failures)
             if job:
                 # Without its payload, a job's errors can't be masked.
                 is_readable = with_secrets or job.holds("payload_text")
@@ -105,7 +101,7 @@ def read_masked(
             found[pk] = job and read(
                 job, _masked_error(job, JobTexts(job, with_secrets=with_secrets))
             )
-            if budget <= 0:
+            if payloads.budget <= 0:
                 return found
         if monotonic() > until:
             break
@@ -146,6 +142,22 @@ def _with_small_texts(jobs: Any, with_tracebacks: bool = True) -> Iterator[Any]:
                 job.payload_text = job.small_payload
             job.last_traceback = tracebacks.pop(job.pk, "")
             yield job
+
+
+class _LargePayloads:
+    """Fetches the large payloads without which errors can't be masked, and counts their bytes."""
+
+    def __init__(self, budget: float) -> None:
+        self.budget = self._recovered_budget = budget
+
+    def fetch_if_needed(self, job: Any, *, has_failures: bool) -> Any:
+        """Return the job, or None if it has a last error and has been deleted."""
+        if job.error_start:
+            self.budget -= _fetch_payload(job)
+            return job if job.holds("payload_text") else None
+        if has_failures and self._recovered_budget > 0:
+            self._recovered_budget -= _fetch_payload(job)
+        return job
 
 
 def _fetch_payload(job: Any) -> int:
