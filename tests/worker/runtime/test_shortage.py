@@ -5,15 +5,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from datetime import timedelta
 from functools import partial
-from unittest import mock, skipIf, skipUnless
+from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, connections
-from django.test import SimpleTestCase, TransactionTestCase, override_settings
+from django.test import SimpleTestCase, override_settings
 
-from django_nobroker import Limit, Queue, policy, sql
+from django_nobroker import Limit, policy, sql
 from django_nobroker.clock import monotonic
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import health
@@ -24,56 +23,13 @@ from django_nobroker.worker.runtime import scope, sessions, shortage
 from django_nobroker.worker.runtime.shortage import Shortage, shortage_of
 from django_nobroker.worker.writer import REFUSALS, CompletionWriter
 from tests.support.roles import PLENTY, Role, forget_shortages
-from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, worker
+from tests.support.shortage import HOUR, REFUSAL, ShortageTestCase
+from tests.support.work import DEADLINE, Quiet, eventually, fresh, states
 
 TAGS = ["locks", "driver"]
-HOUR = 3600.0
-REFUSAL = "sorry, too many clients already"
 
 
-@skipIf(connection.vendor == "sqlite", "has no limit on connections")
-class ShortageTests(Quiet, TransactionTestCase):
-    def setUp(self):
-        super().setUp()
-        self.enterContext(forget_shortages())
-        self.enterContext(mock.patch.object(shortage, "LONGEST_WAIT", HOUR))
-        self.role = Role(self)
-        # The test's own connection keeps its settings.
-        limited = connection.settings_dict | self.role.settings
-        self.enterContext(mock.patch.dict(connections.settings, default=limited))
-        self.queue, self.runs, self.sessions = Queue(), [], []
-
-    def query(self, job):
-        self.runs.append(job.pk)
-        Group.objects.count()
-
-    async def aquery(self, job):
-        self.runs.append(job.pk)
-        await Group.objects.acount()
-
-    async def query_on_thread(self, job):
-        await asyncio.to_thread(self.query, job)
-
-    @contextmanager
-    def working(self, limit, handler, **options):
-        self.role.allow(limit)
-        with Background(worker(handler, burst=False, poll_interval=0.1, **options)) as up:
-            yield up
-        self.assertIsNone(up.error)
-
-    @contextmanager
-    def waiting(self, handler, **options):
-        """Provide a job that waits for a connection, and its worker."""
-        job = self.queue.enqueue(0, timeout=HOUR)
-        with self.working(1, handler, **options) as up:
-            eventually(lambda: shortage_of("default")._line)
-            yield job, up
-
-    def assert_run_once(self, *jobs):
-        eventually(lambda: set(states(*jobs)) <= {"done", "dead"})
-        self.assertEqual(set(states(*jobs)), {"done"})
-        self.assertEqual([self.runs.count(job.pk) for job in jobs], [1] * len(jobs))
-
+class ShortageTests(ShortageTestCase):
     def test_two_connections_are_enough(self):
         for handler in (self.query, self.aquery, self.query_on_thread):
             for slots in (1, 8):
@@ -305,17 +261,6 @@ class ShortageTests(Quiet, TransactionTestCase):
             self.assert_run_once(self.queue.enqueue("other"))
             eventually(lambda: "refused connections" in str(health.check("default").warnings))
 
-    def test_kept_connection_makes_room_for_a_second_database(self):
-        def query(job):
-            self.runs.append(job.pk)
-            connections["default" if job.payload == "first" else "other"].ensure_connection()
-
-        other = dict(connections.settings["default"])
-        self.enterContext(mock.patch.dict(connections.settings, other=other))
-        self.enterContext(mock.patch.object(type(self), "databases", {"default", "other"}))
-        with self.keeping(query):
-            self.assert_run_once(self.queue.enqueue(0))
-
     def test_refusal_on_an_unmanaged_thread_begins_a_shortage(self):
         self.queue.enqueue(0)
         with self.working(PLENTY, mock.Mock(side_effect=OperationalError(REFUSAL)).__call__):
@@ -355,92 +300,6 @@ class ShortageTests(Quiet, TransactionTestCase):
             eventually(lambda: shortage_of("default")._kept and self.role.connections == 2)
         self.assertEqual(shortage_of("default")._kept, [])
 
-    def note_session(self, job):
-        self.query(job)
-        self.sessions.append(sql.session_of(connections["default"]))
-
-    @contextmanager
-    def keeping(self, handler=None, limit=2, **options):
-        """Provide a worker in a shortage, which has kept the connection of its first job."""
-        shortage_of("default").note_refusal(OperationalError(REFUSAL))
-        with (
-            mock.patch.multiple(shortage, WORKER_WAIT=HOUR, DURATION=HOUR),
-            self.working(limit, handler or self.note_session, **options) as up,
-        ):
-            self.assert_run_once(self.queue.enqueue("first"))
-            eventually(lambda: shortage_of("default")._kept)
-            yield up
-
-    def test_last_connection_is_never_left_to_the_site(self):
-        async def on_thread(job):
-            await asyncio.to_thread(self.note_session, job)
-
-        for handler, slots in ((self.note_session, 1), (self.note_session, 8), (on_thread, 8)):
-            self.sessions.clear()
-            with self.subTest(handler.__name__, slots=slots):
-                with self.keeping(handler, concurrency=slots):
-                    self.assert_run_once(*self.queue.enqueue_many(range(12), max_attempts=1))
-                self.assertEqual(len({id(session.driver) for session in self.sessions}), 1)
-
-    def test_wait_for_the_kept_connection_does_not_count_towards_the_time_limit(self):
-        def query(job):
-            self.query(job)
-            if job.payload == "hold":
-                connected.set()
-                release.wait(DEADLINE)
-            elif job.payload == "wait":
-                times.append(waiter.own_time)
-
-        connected, release, times = threading.Event(), threading.Event(), []
-        with self.keeping(query, concurrency=2) as up:
-            self.queue.enqueue("hold")
-            self.assertTrue(connected.wait(DEADLINE))
-            job = self.queue.enqueue("wait", timeout=HOUR)
-            eventually(lambda: shortage_of("default")._line)
-            held = up.worker._latest_run.context.claimed_jobs.all()
-            [waiter] = [one for one in held if one.job.pk == job.pk]
-            eventually(lambda: waiter.own_time == waiter.own_time)
-            with mock.patch.object(scope, "monotonic", lambda: monotonic() + 2 * HOUR):
-                release.set()
-                self.assert_run_once(job)
-        self.assertLess(times[0], HOUR)
-
-    def test_nothing_is_kept_after_a_refusal_on_an_unmanaged_thread(self):
-        with self.keeping():
-            shortage.note_job_error("default", OperationalError(REFUSAL))
-            self.assert_run_once(self.queue.enqueue(0))
-            eventually(lambda: self.role.connections == 1)
-        self.assertIsNot(self.sessions[0].driver, self.sessions[1].driver)
-
-    def test_kept_connection_that_has_died_fails_no_job(self):
-        with self.keeping(limit=PLENTY):
-            self.sessions[0].end()
-            self.assert_run_once(self.queue.enqueue(0, max_attempts=1))
-        self.assertIsNot(self.sessions[0].driver, self.sessions[1].driver)
-
-    def test_changed_session_is_not_kept(self):
-        def change(job):
-            self.note_session(job)
-            if job.payload == "change":
-                connections["default"].set_autocommit(False)
-
-        with self.keeping(change):
-            self.assert_run_once(self.queue.enqueue("change"))
-            self.assert_run_once(self.queue.enqueue("last"))
-        self.assertIsNot(self.sessions[1].driver, self.sessions[2].driver)
-
-    def test_job_that_switches_databases_does_not_get_the_kept_connection(self):
-        def switch(job):
-            own = connections["default"]
-            if job.payload == "switch":
-                own.settings_dict = own.settings_dict | {"NAME": "missing"}
-            self.query(job)
-
-        with self.keeping(switch, limit=PLENTY):
-            job = self.queue.enqueue("switch", max_attempts=1)
-            eventually(lambda: states(job) in (["done"], ["dead"]))
-        self.assertIn("missing", fresh(job).last_error)
-
     @mock.patch.object(records, "IN_SHORTAGE_EVERY", 0.0)
     @mock.patch.object(shortage, "STARVED_AFTER", 0.0)
     def test_worker_reports_that_its_jobs_have_no_connection_until_they_do(self):
@@ -453,15 +312,6 @@ class ShortageTests(Quiet, TransactionTestCase):
             self.assert_run_once(job)
             with mock.patch.object(shortage, "REPORT_FOR", 0.0):
                 eventually(lambda: "connections" not in versions())
-
-    def test_kept_connection_is_left_to_a_process_that_has_none(self):
-        with self.keeping():
-            other = WorkerProcess.objects.get()
-            other.pk, other.versions = "other", WorkerProcess.STARVED
-            other.heartbeat_at += timedelta(hours=1)
-            other.save(force_insert=True)
-            eventually(lambda: self.role.connections == 1)
-            self.assert_run_once(self.queue.enqueue(0))
 
     @mock.patch.object(sessions, "CLOSE_AFTER", 0.0)
     def test_only_slot_keeps_its_connection(self):
