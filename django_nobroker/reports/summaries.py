@@ -81,7 +81,7 @@ def read_masked(
     after which the attempts of the large ones are left out.
     """
     found: dict[int, T | None] = {}
-    payloads = _LargePayloads(math.inf if most is None else BUDGET)
+    large_payloads = _LargePayloads(math.inf if most is None else BUDGET)
     ids = islice(ids, most)
     jobs = Job.objects.using(alias).only("task", "backend", "metadata_text", "error_class")
     # The attempts include the last traceback.
@@ -93,7 +93,7 @@ def read_masked(
         for pk in chunk:
             job = rows.pop(pk, None)
             if job and job.small_payload is None and not with_secrets:
-                job = payloads.fetch_if_needed(job, has_failures=pk in failures)
+                job = large_payloads.fetch_if_needed(job, has_failures=pk in failures)
             if job:
                 # Without its payload, a job's errors can't be masked.
                 is_readable = with_secrets or job.holds("payload_text")
@@ -101,7 +101,7 @@ def read_masked(
             found[pk] = job and read(
                 job, _masked_error(job, JobTexts(job, with_secrets=with_secrets))
             )
-            if payloads.budget <= 0:
+            if large_payloads.budget <= 0:
                 return found
         if monotonic() > until:
             break
@@ -151,7 +151,7 @@ class _LargePayloads:
         self.budget = self._recovered_budget = budget
 
     def fetch_if_needed(self, job: Any, *, has_failures: bool) -> Any:
-        """Return the job, or None if it has a last error and has been deleted."""
+        """Fetch the payload of a job with errors; return the job, or None if it is now deleted."""
         if job.error_start:
             self.budget -= _fetch_payload(job)
             return job if job.holds("payload_text") else None

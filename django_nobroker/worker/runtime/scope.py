@@ -142,7 +142,7 @@ class ScopedThread:
 
     def time_ping(self, ping: Callable[[], bool]) -> bool:
         """Call `ping`, and leave its duration out of `own_time` if the connection is dead."""
-        # It may follow a wait for a free connection.
+        # Record any wait for a free connection before its start is overwritten.
         self.resume_clock()
         try:
             self._waiting_since = monotonic()
