@@ -21,8 +21,9 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
     job has started
 
 In a shortage, the last connection of a process's jobs isn't closed, but kept for its next job. It
-is closed only for a thread that can't use it, or for another process whose jobs have none. It
-outlasts the shortage, because the database may still be full.
+is closed only for a thread that is waiting to take its place: the worker's own, or that of a job on
+another database or in another process. Threads that a job has started don't wait, so the site would
+get it instead. It outlasts the shortage, because the database may still be full.
 
 A process that was never refused may hold what another process or the site lacks. It learns of the
 shortage from the heartbeats of the others; see `maintenance.records`.
@@ -88,7 +89,7 @@ class Shortage:
     def __init__(self, alias: str) -> None:
         self.alias = alias
         self._refused_at = self._ends_at = -math.inf
-        self._worker_first_until = self._others_first_until = self._keeps_none_until = -math.inf
+        self._worker_first_until = self._others_first_until = -math.inf
         self._worker_lost_at = math.inf
         self._kept: list[KeptConnection] = []
         # Whether the jobs of another process have no connection, and none was left to them yet.
@@ -146,12 +147,6 @@ class Shortage:
         """Record whether the jobs of another process are waiting, and have no connection at all."""
         self._is_wanted = found
 
-    def note_refused_job(self) -> None:
-        """Keep no connection for a while if the job's thread wasn't in line, and can't use one."""
-        if not self._has_given_up:
-            self._keeps_none_until = monotonic() + DURATION
-            self.close_kept()
-
     def note_worker_disconnected(self) -> None:
         """Leave the next free connection to the worker, which needs it to renew leases."""
         self._worker_lost_at = min(self._worker_lost_at, monotonic())
@@ -167,8 +162,7 @@ class Shortage:
         if self._is_wanted:
             self._is_wanted, self._others_first_until = False, monotonic() + OTHERS_FIRST_FOR
             return True
-        now = monotonic()
-        return now < self._keeps_none_until or now - self._worker_lost_at >= WORKER_WAIT
+        return monotonic() - self._worker_lost_at >= WORKER_WAIT
 
     def keep(self, kept: KeptConnection) -> None:
         """Keep a connection for the next job, instead of any earlier one."""
@@ -277,8 +271,6 @@ def note_job_error(alias: str, error: BaseException) -> None:
     # The error doesn't name its database. One that is known to be full explains it.
     if not any(one.is_active for one in all_shortages()):
         shortage_of(alias).note_refusal(error)
-    for shortage in all_shortages():
-        shortage.note_refused_job()
 
 
 def close_all_kept() -> None:

@@ -2,10 +2,12 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from unittest import mock
 
+from django.contrib.auth.models import Group
 from django.db import OperationalError, connections
 
 from django_nobroker import sql
@@ -82,12 +84,19 @@ class KeptConnectionTests(ShortageTestCase):
                 self.assert_run_once(job)
         self.assertLess(times[0], HOUR)
 
-    def test_nothing_is_kept_after_a_refusal_on_an_unmanaged_thread(self):
-        with self.keeping():
-            shortage.note_job_error("default", OperationalError(REFUSAL))
-            self.assert_run_once(self.queue.enqueue(0))
-            eventually(lambda: self.role.connections == 1)
-        self.assertIsNot(self.sessions[0].driver, self.sessions[1].driver)
+    def test_refused_thread_of_one_job_does_not_cost_the_others_their_connection(self):
+        def query(job):
+            if job.payload == "thread":
+                with ThreadPoolExecutor(1) as pool:
+                    pool.submit(Group.objects.count).result()
+            self.note_session(job)
+
+        with self.keeping(query):
+            refused = self.queue.enqueue("thread", max_attempts=1)
+            eventually(lambda: states(refused) == ["dead"])
+            self.assert_run_once(*self.queue.enqueue_many(range(3)))
+        self.assertIn("connections", fresh(refused).last_error)
+        self.assertEqual(len({id(session.driver) for session in self.sessions}), 1)
 
     def test_kept_connection_that_has_died_fails_no_job(self):
         with self.keeping(limit=PLENTY):
