@@ -1,6 +1,5 @@
 """The previous release's project runs on this package, and its package on these tables."""
 
-import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -11,7 +10,8 @@ from django.test import SimpleTestCase, TransactionTestCase, tag
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
-from tests.support.processes import ROOT, alone, environment, finish, spawn
+from tests.support.demo import run_demo
+from tests.support.processes import alone, environment, finish, spawn
 
 from . import RELEASES, extract
 
@@ -31,14 +31,7 @@ class PreviousReleaseMixin:
 class PreviousProjectTests(PreviousReleaseMixin, SimpleTestCase):
     def test_demo_of_previous_release_keeps_its_promises(self):
         directory = self.previous("testproject")
-        env = os.environ | {
-            "DJANGO_SETTINGS_MODULE": "testproject.settings",
-            "NOBROKER_DEMO_DATABASE": "sqlite",
-            "NOBROKER_DEMO_DIR": str(directory),
-            "PYTHONPATH": os.pathsep.join((str(directory), str(ROOT))),
-        }
-        demo = spawn(directory / "testproject" / "manage.py", "demo", env=env, cwd=directory)
-        said = finish(demo, timeout=180)
+        said = run_demo(directory, directory, timeout=180)
         self.assertIn("All as promised", said)
         self.assertNotIn("Traceback", said)
 

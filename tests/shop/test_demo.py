@@ -1,7 +1,6 @@
 """The demonstration: its figures, its warehouse, its bar, and the whole of it."""
 
 import io
-import os
 import tempfile
 import urllib.error
 import urllib.request
@@ -14,7 +13,8 @@ from django_nobroker import Queue
 from testproject.demo import tally
 from testproject.demo.progress import Progress
 from testproject.demo.warehouse import LARGEST_BODY, Warehouse
-from tests.support.processes import ROOT, alone, finish, spawn
+from tests.support.demo import run_demo
+from tests.support.processes import ROOT, alone
 from tests.support.rows import alter
 from tests.support.work import Quiet
 
@@ -126,13 +126,7 @@ class DemoTests(SimpleTestCase):
         if connection.vendor != "sqlite":
             self.skipTest("it makes a database of its own, in a file")
         with tempfile.TemporaryDirectory() as directory:
-            env = os.environ | {
-                "DJANGO_SETTINGS_MODULE": "testproject.settings",
-                "NOBROKER_DEMO_DATABASE": "sqlite",
-                "NOBROKER_DEMO_DIR": directory,
-                "PYTHONWARNINGS": "error",
-            }
-            said = finish(spawn(ROOT / "testproject" / "manage.py", "demo", env=env), timeout=120)
+            said = run_demo(ROOT, directory, timeout=120, PYTHONWARNINGS="error")
         self.assertIn("All as promised", said)
         self.assertIn("added 500 made-up jobs", said)
         self.assertNotIn("Traceback", said)
