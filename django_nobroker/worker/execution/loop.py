@@ -93,10 +93,20 @@ class JobExecutor(ThreadPoolExecutor):
     """Runs blocking calls, such as those of to_thread(), as part of the attempt that makes them."""
 
     def __init__(self, threads: int | None = None) -> None:
-        super().__init__(threads, "nobroker-executor")
+        self._sessions: list[Sessions] = []
+        super().__init__(threads, "nobroker-executor", self._add_thread)
+
+    def _add_thread(self) -> None:
+        self._sessions.append(Sessions.of_this_thread())
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         return super().submit(self._run, scope.current.get(), partial(fn, *args, **kwargs))
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Also close the threads' connections, which would last until garbage is collected."""
+        super().shutdown(wait, cancel_futures=cancel_futures)
+        for sessions in self._sessions:
+            sessions.retire()
 
     @staticmethod
     def _run(attempt: scope.Scope | None, call: Callable[[], Any]) -> Any:

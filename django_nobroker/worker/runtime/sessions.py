@@ -238,6 +238,7 @@ class Sessions:
         track_connections()
         self.is_stopping = is_stopping
         self._keeps_open = keeps_open
+        self._is_retired = False
         # While the thread is idle, another may close its connections, under this lock.
         self._idle_since = math.inf
         self._closing = threading.Lock()
@@ -291,7 +292,7 @@ class Sessions:
         """Return the open connections that an idle thread should give back. From any thread."""
         if (idle := monotonic() - self._idle_since) < 0 or self._closing.locked():
             return []
-        is_expired = idle >= CLOSE_AFTER and not self._keeps_open
+        is_expired = self._is_retired or (idle >= CLOSE_AFTER and not self._keeps_open)
         opened = [watch.connection for watch in self.all() if watch.session is not None]
         return [one for one in opened if is_expired or shortage_of(one.alias).is_active]
 
@@ -305,6 +306,11 @@ class Sessions:
                     self._watches[connection.alias].pass_on()
                     connection.close()
                 connection.dec_thread_sharing()
+
+    def retire(self) -> None:
+        """Close the connections of an idle thread that gets no more work. From any thread."""
+        self._is_retired = True
+        self.close_surplus()
 
     def close_scarce(self) -> None:
         """Close the connections to databases that have too few, and leave the others alone."""

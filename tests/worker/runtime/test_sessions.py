@@ -1,5 +1,6 @@
 """A handler's connection is clean for the next job, whatever the one before did to it."""
 
+import asyncio
 import threading
 import time
 from unittest import mock, skipIf
@@ -12,7 +13,7 @@ from django_nobroker import Queue, policy
 from django_nobroker.transitions import notifications
 from django_nobroker.worker.runtime import connection as worker_connection
 from tests.support.sessions import MESSES, PLAIN, ask, close_under_the_wrapper, opened
-from tests.support.work import Quiet, fresh, work
+from tests.support.work import Quiet, eventually, fresh, work
 
 TAGS = ["driver", "locks"]
 
@@ -161,3 +162,40 @@ class MessTests(Quiet, TransactionTestCase):
         for one in found:
             # At most what one group of outcomes takes, on the path that goes row by row.
             self.assertLess(len(one.queries_log), 1000)
+
+
+class ExecutorTests(Quiet, TransactionTestCase):
+    """The threads of to_thread() close their connections, without the garbage collector."""
+
+    def setUp(self):
+        super().setUp()
+        self.used, self.drivers = [], []
+
+    def query(self):
+        Group.objects.count()
+        self.used.append(connections["default"])
+        self.drivers.append(connection.connection)
+
+    def all_are_closed(self):
+        return all(one.connection is None for one in self.used)
+
+    def test_connections_of_an_atomic_job_are_closed_when_it_ends(self):
+        found_closed = []
+
+        @policy(atomic=True)
+        async def handler(job):
+            found_closed.append(self.all_are_closed())
+            await asyncio.to_thread(self.query)
+
+        Queue().enqueue_many(range(3))
+        self.assertEqual(work(handler).succeeded, 3)
+        self.assertEqual(found_closed, [True] * 3)
+
+    def test_connections_are_reused_until_the_worker_stops(self):
+        async def handler(job):
+            await asyncio.to_thread(self.query)
+
+        Queue().enqueue_many(range(20))
+        self.assertEqual(work(handler).succeeded, 20)
+        self.assertEqual(len(set(map(id, self.drivers))), len(set(map(id, self.used))))
+        eventually(self.all_are_closed)
