@@ -94,16 +94,18 @@ class JobExecutor(ThreadPoolExecutor):
 
     def __init__(self, threads: int | None = None) -> None:
         self._sessions: list[Sessions] = []
-        super().__init__(threads, "nobroker-executor", self._add_thread)
+        super().__init__(threads, "nobroker-executor", self._add_thread, (self._sessions,))
 
-    def _add_thread(self) -> None:
-        self._sessions.append(Sessions.of_this_thread())
+    @staticmethod
+    def _add_thread(sessions: list[Sessions]) -> None:
+        # Static, because the threads of a dropped executor end only if they don't refer to it.
+        sessions.append(Sessions.of_this_thread())
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         return super().submit(self._run, scope.current.get(), partial(fn, *args, **kwargs))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Also close the threads' connections, which would last until garbage is collected."""
+        """Also close idle threads' connections, which would last until garbage is collected."""
         super().shutdown(wait, cancel_futures=cancel_futures)
         for sessions in self._sessions:
             sessions.retire()

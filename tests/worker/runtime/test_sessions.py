@@ -1,8 +1,10 @@
 """A handler's connection is clean for the next job, whatever the one before did to it."""
 
 import asyncio
+import gc
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
@@ -169,12 +171,13 @@ class ExecutorTests(Quiet, TransactionTestCase):
 
     def setUp(self):
         super().setUp()
-        self.used, self.drivers = [], []
+        self.used, self.drivers, self.threads = [], set(), set()
 
     def query(self):
         Group.objects.count()
         self.used.append(connections["default"])
-        self.drivers.append(connection.connection)
+        self.drivers.add(connection.connection)
+        self.threads.add(threading.current_thread())
 
     def all_are_closed(self):
         return all(one.connection is None for one in self.used)
@@ -197,5 +200,17 @@ class ExecutorTests(Quiet, TransactionTestCase):
 
         Queue().enqueue_many(range(20))
         self.assertEqual(work(handler).succeeded, 20)
-        self.assertEqual(len(set(map(id, self.drivers))), len(set(map(id, self.used))))
+        self.assertEqual(len(self.drivers), len(self.threads))
         eventually(self.all_are_closed)
+
+    def test_threads_end_if_a_job_replaces_the_executor(self):
+        @policy(atomic=True)
+        async def handler(job):
+            self.threads.add(await asyncio.to_thread(threading.current_thread))
+            asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
+
+        Queue().enqueue(1)
+        self.assertEqual(work(handler).succeeded, 1)
+        gc.collect()
+        (thread,) = self.threads
+        eventually(lambda: not thread.is_alive())
