@@ -6,12 +6,13 @@ from unittest import mock, skipIf
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue
 from django_nobroker.worker.runtime import unmanaged
 from tests.concurrency.stage import cut_other_sessions, other_sessions
+from tests.support.elsewhere import elsewhere
 from tests.support.work import Background, Quiet, eventually, states, work, worker
 
 TAGS = ["locks", "runtime"]
@@ -53,6 +54,47 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
                 cut_other_sessions()
                 eventually(lambda: not other_sessions())
                 self.run_jobs(handler)
+
+    def start_jobs_elsewhere(self):
+        elsewhere(self.run_jobs, lambda job: None)
+
+    def test_job_that_starts_does_not_disturb_a_thread_that_reconnects(self):
+        def reconnect_and_write():
+            own = connections["default"]
+            Group.objects.count()
+            own.close()
+            get_new_connection = own.get_new_connection
+
+            def open_slowly(params):
+                self.start_jobs_elsewhere()
+                return get_new_connection(params)
+
+            with (
+                mock.patch.object(own, "get_new_connection", open_slowly),
+                mock.patch.object(own, "is_usable", wraps=own.is_usable) as ping,
+            ):
+                Group.objects.create(name="saved")
+            ping.assert_not_called()
+
+        self.start_jobs_elsewhere()
+        self.pool.submit(reconnect_and_write).result()
+        self.assertEqual(Group.objects.get().name, "saved")
+
+    @skipIf(connection.vendor == "sqlite", "the transaction would block the jobs")
+    def test_check_waits_for_the_end_of_a_transaction(self):
+        def query_in_and_after_a_transaction():
+            own = connections["default"]
+            with mock.patch.object(own, "is_usable", wraps=own.is_usable) as ping:
+                with transaction.atomic():
+                    self.start_jobs_elsewhere()
+                    Group.objects.count()
+                ping.assert_not_called()
+                Group.objects.count()
+                Group.objects.count()
+            ping.assert_called_once()
+
+        self.start_jobs_elsewhere()
+        self.pool.submit(query_in_and_after_a_transaction).result()
 
     def test_each_handler_is_warned_of_once(self):
         for handler in (count, exists):
