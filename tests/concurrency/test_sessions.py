@@ -1,5 +1,7 @@
 """Connections: what a handler leaves behind, and what the server takes away."""
 
+from functools import partial
+
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
 
@@ -7,7 +9,7 @@ from django_nobroker import Job
 from django_nobroker.models import Attempt, WorkerProcess
 
 from .harmful import DIRTY
-from .stage import ProcessTestCase, cut_other_sessions, other_sessions
+from .stage import QUICK, ProcessTestCase, cut_other_sessions, other_sessions
 
 TAGS = ["faults"]
 
@@ -69,15 +71,23 @@ class TakenAwayTests(ProcessTestCase):
         self.assertEqual(Group.objects.count(), 200)
 
     def test_a_worker_keeps_few_connections(self):
-        self.queue.enqueue_many(range(40))
-        before = len(other_sessions())
+        # No lease may expire on a slow machine: it would use an attempt.
+        self.nobroker = QUICK | {"VISIBILITY_TIMEOUT": 60.0}
+        jobs = self.queue.enqueue_many(range(40))
+        before, counts = len(other_sessions()), []
         self.start("worker", "-m", "django", "nobroker_work", f"{HARMFUL}:read_in_threads", "-c", 4)
-        most = 0
-        while self.states().keys() != {"done"}:
-            most = max(most, len(other_sessions()) - before)
+
+        def have_ended(number):
+            counts.append(len(other_sessions()) - before)
+            return Job.objects.filter(state__in=["done", "dead"]).count() >= number
+
+        for number in range(1, len(jobs) + 1):
+            self.wait_for(partial(have_ended, number), f"the end of {number} jobs")
+        outcomes = set(Job.objects.values_list("state", "attempts"))
+        self.assertEqual(outcomes, {("done", 1)}, self.everything_said())
         # The claimer, the completer and the maintenance thread; a runner each, and its four
         # threads.
-        self.assertLessEqual(most, 3 + 4 + 4 * 4)
+        self.assertLessEqual(max(counts), 3 + 4 + 4 * 4)
         self.wait_for(lambda: len(other_sessions()) - before <= 3 + 4, "the end of the others")
 
 
