@@ -181,8 +181,9 @@ def run_here(options, directory):
     )
     try:
         runner.run_tests(options.labels or default_labels(options))
-    except (Exception, SystemExit):  # Django exits where a test database cannot be created
+    except (Exception, SystemExit) as error:  # Django exits where a test database cannot be created
         traceback.print_exc()
+        print(f"ERROR: the run ended with {error!r}", file=sys.stderr)
         passed, failed, skipped = runner.counts
         return passed, failed + 1, skipped
     return runner.counts

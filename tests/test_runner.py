@@ -37,5 +37,5 @@ class TimeLimitTests(SimpleTestCase):
                 self.addCleanup(run.kill)
                 output, _ = run.communicate(timeout=DEADLINE)
                 self.assertNotEqual(run.returncode, 0)
-                self.assertIn("Hanging.test_forever is still running after 1 s", output)
+                self.assertRegex(output, r"\nERROR: \S+\.test_forever is still running after 1 s")
                 self.assertRegex(output, r'test_hanging.py", line \d+ in test_forever')

@@ -30,7 +30,9 @@ class TimeLimit:
         super().stopTest(test)
 
     def _expire(self, test):
-        title = f"\n{test.id()} is still running after {self.seconds} s:\n"
+        # The summary of .ci/run repeats the lines that begin with this word.
+        label = "ERROR: " if self.ends_run else ""
+        title = f"\n{label}{test.id()} is still running after {self.seconds} s:\n"
         # faulthandler writes word by word, which would mix the stacks of two processes.
         with tempfile.TemporaryFile() as stacks:
             faulthandler.dump_traceback(stacks)
