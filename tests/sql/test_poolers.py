@@ -2,10 +2,11 @@
 
 import importlib.util
 import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, connections
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, policy, sql
@@ -48,6 +49,19 @@ class PoolTests(Quiet, TransactionTestCase):
         self.pool(min_size=1, max_size=1)
         work(handler)
         self.assertEqual(states(*jobs), ["done", "done"])
+
+    def test_dead_session_of_an_unmanaged_thread_fails_one_job(self):
+        def query(statement):
+            with connection.cursor() as cursor:
+                cursor.execute(statement)
+
+        statements = ["SELECT pg_terminate_backend(pg_backend_pid())", "SELECT 1"]
+        jobs = Queue(max_attempts=1).enqueue_many(statements)
+        self.pool(min_size=1, max_size=3)
+        thread = self.enterContext(ThreadPoolExecutor(1))
+        self.addCleanup(thread.submit, connections.close_all)
+        work(lambda job: thread.submit(query, job.payload).result())
+        self.assertEqual(states(*jobs), ["dead", "done"])
 
     def test_worker_logs_the_required_pool_size(self):
         self.pool(min_size=1, max_size=2)

@@ -1,6 +1,7 @@
 """The connections of threads that the worker doesn't manage, such as a project's thread pool.
 
-These may outlive a job, and nothing else would replace one that has died.
+These may outlive a job, and nothing else would replace one that has died. Each is touched only by
+its own thread, because no other can tell when that is safe.
 """
 
 from __future__ import annotations
@@ -22,51 +23,54 @@ _warned_handlers: set[str] = set()
 
 
 class HealthCheck:
-    """Has Django ping a connection at its first use after a job has started.
+    """Pings a connection at its first use after a job has started, and closes it if it is dead."""
 
-    Only the connection's own thread can tell when a ping is safe. During connect(), for example,
-    it would begin a transaction before autocommit is turned on.
-    """
-
-    latest_job = object()
+    # Replaced whenever a job starts.
+    generation = object()
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
+        self._checked_in = self.generation
+        self._is_connecting = False
+        self._connect, connection.connect = connection.connect, self.connect
+        # Django calls this before it creates a cursor or begins a transaction.
         self._check = connection.close_if_health_check_failed
-        connection.close_if_health_check_failed = self
-        self.note_opened()
+        connection.close_if_health_check_failed = self.check
 
-    def note_opened(self) -> None:
-        """Record the session that Django has just set up, which needs no ping."""
-        self._driver, self._checked_for = self._connection.connection, self.latest_job
+    def connect(self) -> None:
+        self._is_connecting = True
+        try:
+            self._connect()
+        finally:
+            self._is_connecting = False
+        self._checked_in = self.generation
 
-    def __call__(self) -> None:
-        if self._checked_for is self.latest_job or not self._may_ping():
-            self._check()
-            return
-        self._checked_for = self.latest_job
-        with compat.health_check_due(self._connection):
-            self._check()
+    def check(self) -> None:
+        if self._checked_in is not self.generation and self._may_ping():
+            self._checked_in = self.generation
+            # Django's own check skips connections from its pool, however long a thread keeps them.
+            if not self._connection.is_usable():
+                self._connection.close()
+        self._check()
 
     def _may_ping(self) -> bool:
         connection = self._connection
-        is_set_up = connection.connection is self._driver
-        return is_set_up and connection.autocommit and not connection.in_atomic_block
+        # During connect(), a ping would begin a transaction before autocommit is turned on.
+        is_open = connection.connection is not None and not self._is_connecting
+        return is_open and connection.autocommit and not connection.in_atomic_block
 
 
 def track(connection: Any) -> None:
-    """Record a connection that the calling thread has just opened."""
-    if check := vars(connection).get("_nobroker_health_check"):
-        check.note_opened()
-        return
-    connection._nobroker_health_check = HealthCheck(connection)
-    if compat.is_on_shared_sync_thread():
-        connection.execute_wrappers.insert(0, _warn_of_asyncio_run)
+    """Watch a connection that the calling thread has just opened."""
+    if not hasattr(connection, "_nobroker_health_check"):
+        connection._nobroker_health_check = HealthCheck(connection)
+        if compat.is_on_shared_sync_thread():
+            connection.execute_wrappers.insert(0, _warn_of_asyncio_run)
 
 
 def check_at_next_use() -> None:
     """Have each connection pinged at its next use outside a transaction."""
-    HealthCheck.latest_job = object()
+    HealthCheck.generation = object()
 
 
 def _warn_of_asyncio_run(execute: Callable[..., Any], *args: Any) -> Any:

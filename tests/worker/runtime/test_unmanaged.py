@@ -6,7 +6,7 @@ from unittest import mock, skipIf
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
-from django.db import connection, connections, transaction
+from django.db import OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue
@@ -54,6 +54,20 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
                 cut_other_sessions()
                 eventually(lambda: not other_sessions())
                 self.run_jobs(handler)
+
+    @skipIf(connection.vendor == "sqlite", "needs a server")
+    def test_session_that_died_during_its_setup_is_replaced(self):
+        def fail_to_reconnect():
+            own = connections["default"]
+            own.close()
+            with mock.patch.object(own, "init_connection_state", side_effect=OperationalError):
+                self.assertRaises(OperationalError, own.connect)
+
+        self.run_jobs(self.in_pool)
+        self.pool.submit(fail_to_reconnect).result()
+        cut_other_sessions()
+        eventually(lambda: not other_sessions())
+        self.run_jobs(self.in_pool)
 
     def start_jobs_elsewhere(self):
         elsewhere(self.run_jobs, lambda job: None)
