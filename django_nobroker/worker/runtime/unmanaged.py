@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
-from ... import compat
+from ... import compat, sql
 from ...models import Job
 from ...output.logs import about
 
@@ -25,12 +26,12 @@ _warned_handlers: set[str] = set()
 class HealthCheck:
     """Pings a connection at its first use after a job has started, and closes it if it is dead."""
 
-    # Replaced whenever a job starts.
+    # Each job that starts, on any thread, begins a new generation.
     generation = object()
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._checked_in = self.generation
+        self._checked_generation = self.generation
         self._is_connecting = False
         self._connect, connection.connect = connection.connect, self.connect
         # Django calls this before it creates a cursor or begins a transaction.
@@ -43,21 +44,32 @@ class HealthCheck:
             self._connect()
         finally:
             self._is_connecting = False
-        self._checked_in = self.generation
+        self._checked_generation = self.generation
 
     def check(self) -> None:
-        if self._checked_in is not self.generation and self._may_ping():
-            self._checked_in = self.generation
-            # Django's own check skips connections from its pool, however long a thread keeps them.
-            if not self._connection.is_usable():
-                self._connection.close()
+        if self._checked_generation is not self.generation:
+            # A project's other databases may use any backend, even one that can't be pinged.
+            with suppress(Exception):
+                self._close_if_dead()
         self._check()
 
-    def _may_ping(self) -> bool:
+    def _close_if_dead(self) -> None:
         connection = self._connection
         # During connect(), a ping would begin a transaction before autocommit is turned on.
-        is_open = connection.connection is not None and not self._is_connecting
-        return is_open and connection.autocommit and not connection.in_atomic_block
+        if connection.connection is None or self._is_connecting or self._in_transaction():
+            return
+        self._checked_generation = self.generation
+        # Django's own check skips connections from its pool, however long a thread keeps them.
+        if not connection.is_usable():
+            connection.close()
+
+    def _in_transaction(self) -> bool:
+        connection = self._connection
+        if connection.in_atomic_block or not connection.autocommit:
+            return True
+        # Only the driver knows of a raw BEGIN. A session that has failed is never idle either.
+        is_idle = sql.dialect(connection).session_is_idle
+        return not (connection.errors_occurred or is_idle(connection))
 
 
 def track(connection: Any) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from unittest import mock, skipIf
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -9,7 +10,7 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
-from django_nobroker import Queue
+from django_nobroker import Queue, sql
 from django_nobroker.worker.runtime import unmanaged
 from tests.concurrency.stage import cut_other_sessions, other_sessions
 from tests.support.elsewhere import elsewhere
@@ -28,6 +29,22 @@ def exists(job):
 
 def close_shared_thread():
     asyncio.run(sync_to_async(connections.close_all)())
+
+
+@contextmanager
+def without_autocommit():
+    transaction.set_autocommit(False)
+    yield
+    transaction.commit()
+    transaction.set_autocommit(True)
+
+
+@contextmanager
+def raw_transaction():
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN")
+        yield
+        cursor.execute("COMMIT")
 
 
 class UnmanagedThreadTests(Quiet, TransactionTestCase):
@@ -84,10 +101,11 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
                 return get_new_connection(params)
 
             with (
-                mock.patch.object(own, "get_new_connection", open_slowly),
+                mock.patch.object(own, "get_new_connection", wraps=open_slowly) as opened,
                 mock.patch.object(own, "is_usable", wraps=own.is_usable) as ping,
             ):
                 Group.objects.create(name="saved")
+            opened.assert_called_once()
             ping.assert_not_called()
 
         self.start_jobs_elsewhere()
@@ -96,19 +114,31 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
 
     @skipIf(connection.vendor == "sqlite", "the transaction would block the jobs")
     def test_check_waits_for_the_end_of_a_transaction(self):
-        def query_in_and_after_a_transaction():
+        def query_in_and_after(block):
             own = connections["default"]
             with mock.patch.object(own, "is_usable", wraps=own.is_usable) as ping:
-                with transaction.atomic():
+                with block():
                     self.start_jobs_elsewhere()
                     Group.objects.count()
-                ping.assert_not_called()
+                    ping.assert_not_called()
                 Group.objects.count()
                 Group.objects.count()
             ping.assert_called_once()
 
         self.start_jobs_elsewhere()
-        self.pool.submit(query_in_and_after_a_transaction).result()
+        blocks = [transaction.atomic, without_autocommit]
+        if sql.dialect(connection).reports_transactions:
+            blocks.append(raw_transaction)
+        for block in blocks:
+            with self.subTest(block.__name__):
+                self.pool.submit(connections.close_all).result()
+                self.pool.submit(query_in_and_after, block).result()
+
+    def test_backend_that_cannot_ping_fails_no_job(self):
+        own = self.pool.submit(lambda: connections["default"]).result()
+        with mock.patch.object(own, "is_usable", side_effect=NotImplementedError) as ping:
+            self.run_jobs(self.in_pool)
+        ping.assert_called_once()
 
     def test_each_handler_is_warned_of_once(self):
         for handler in (count, exists):
