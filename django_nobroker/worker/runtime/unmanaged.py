@@ -31,45 +31,40 @@ class HealthCheck:
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._checked_generation = self.generation
-        self._is_connecting = False
-        self._connect, connection.connect = connection.connect, self.connect
-        # Django calls this before it creates a cursor or begins a transaction.
+        self._driver, self._checked_generation = connection.connection, self.generation
+        # Django calls this before it creates a cursor or sets autocommit, as connect() does.
         self._check = connection.close_if_health_check_failed
         connection.close_if_health_check_failed = self.check
 
-    def connect(self) -> None:
-        self._is_connecting = True
-        try:
-            self._connect()
-        finally:
-            self._is_connecting = False
-        self._checked_generation = self.generation
-
     def check(self) -> None:
-        if self._checked_generation is not self.generation:
+        driver = self._connection.connection
+        if driver is None or driver is not self._driver:
+            # A new session needs no ping, and connect() may still be setting it up.
+            self._driver, self._checked_generation = driver, self.generation
+        elif self._checked_generation is not self.generation:
             # A project's other databases may use any backend, even one that can't be pinged.
             with suppress(Exception):
                 self._close_if_dead()
         self._check()
 
     def _close_if_dead(self) -> None:
-        connection = self._connection
-        # During connect(), a ping would begin a transaction before autocommit is turned on.
-        if connection.connection is None or self._is_connecting or self._in_transaction():
+        if not self._may_ping():
             return
         self._checked_generation = self.generation
         # Django's own check skips connections from its pool, however long a thread keeps them.
-        if not connection.is_usable():
-            connection.close()
+        if not self._connection.is_usable():
+            self._connection.close()
 
-    def _in_transaction(self) -> bool:
+    def _may_ping(self) -> bool:
+        """Return whether a ping would neither be part of a transaction nor begin one."""
         connection = self._connection
         if connection.in_atomic_block or not connection.autocommit:
-            return True
+            return False
+        # A pool may lend the same session again, with autocommit off until connect() has set it.
+        if not getattr(self._driver, "autocommit", True):
+            return False
         # Only the driver knows of a raw BEGIN. A session that has failed is never idle either.
-        is_idle = sql.dialect(connection).session_is_idle
-        return not (connection.errors_occurred or is_idle(connection))
+        return connection.errors_occurred or sql.dialect(connection).session_is_idle(connection)
 
 
 def track(connection: Any) -> None:

@@ -93,7 +93,9 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
         def reconnect_and_write():
             own = connections["default"]
             Group.objects.count()
-            own.close()
+            # As in a project's tests. Undoing this patch deletes any wrapper of the method.
+            with mock.patch.object(connection, "connect"):
+                own.close()
             get_new_connection = own.get_new_connection
 
             def open_slowly(params):
@@ -111,6 +113,19 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
         self.start_jobs_elsewhere()
         self.pool.submit(reconnect_and_write).result()
         self.assertEqual(Group.objects.get().name, "saved")
+
+    @skipIf(connection.vendor != "postgresql", "only there does a ping begin a transaction")
+    def test_session_that_a_pool_lends_again_is_not_pinged_before_its_setup(self):
+        def borrow_again():
+            own = connections["default"]
+            Group.objects.count()
+            driver, own.connection = own.connection, None
+            driver.autocommit = False
+            self.start_jobs_elsewhere()
+            return sql.adopt(own, driver)
+
+        self.start_jobs_elsewhere()
+        self.assertTrue(self.pool.submit(borrow_again).result())
 
     @skipIf(connection.vendor == "sqlite", "the transaction would block the jobs")
     def test_check_waits_for_the_end_of_a_transaction(self):
