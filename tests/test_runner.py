@@ -37,5 +37,6 @@ class TimeLimitTests(SimpleTestCase):
                 self.addCleanup(run.kill)
                 output, _ = run.communicate(timeout=DEADLINE)
                 self.assertNotEqual(run.returncode, 0)
-                self.assertRegex(output, r"\nERROR: \S+\.test_forever is still running after 1 s")
+                title = r"\nERROR: \S*Hanging\.test_forever is still running after 1 s"
+                self.assertRegex(output, title)
                 self.assertRegex(output, r'test_hanging.py", line \d+ in test_forever')

@@ -129,7 +129,8 @@ class KeptConnectionTests(ShortageTestCase):
 
     def test_kept_connection_is_left_to_a_process_that_has_none(self):
         with self.keeping():
-            other = eventually(WorkerProcess.objects.first)
+            eventually(WorkerProcess.objects.exists)
+            other = WorkerProcess.objects.get()
             other.pk, other.versions = "other", WorkerProcess.STARVED
             other.heartbeat_at += timedelta(hours=1)
             other.save(force_insert=True)
