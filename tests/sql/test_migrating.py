@@ -347,4 +347,4 @@ class DataMigrationTests(TransactionTestCase):
         call_command("migrate", "nobroker", "0012", verbosity=0)
         self.migrate(code, ("nobroker", "0012_steps"))
         self.assertEqual(Job.objects.count(), 5 if SUPPORTED else 4)
-        self.assertEqual(connection.execute_wrappers, [])
+        self.assertNotIn(migrating._name_dependency, connection.execute_wrappers)

@@ -15,6 +15,7 @@ from typing import Any
 from ... import compat, sql
 from ...models import Job
 from ...output.logs import about
+from ...sql.statements import LOCAL, changes_session
 
 logger = logging.getLogger("django_nobroker")
 
@@ -35,6 +36,22 @@ class HealthCheck:
         # Django calls this before it creates a cursor or sets autocommit, as connect() does.
         self._check = connection.close_if_health_check_failed
         connection.close_if_health_check_failed = self.check
+        # Whether the session may hold what a new one would lack: a lock, setting or transaction.
+        self._is_changed = False
+        connection.execute_wrappers.insert(0, self._execute)
+
+    def session_opened(self) -> None:
+        """Forget earlier statements, including those with which Django sets up every session."""
+        self._is_changed = False
+
+    def _execute(self, execute: Callable[..., Any], statement: Any, *args: Any) -> Any:
+        if not self._is_changed:
+            allowed = LOCAL if self._connection.in_atomic_block else ()
+            self._is_changed = changes_session(str(statement), allowed)
+        result = execute(statement, *args)
+        # The session works, whatever failed before. Django concludes the same after a commit.
+        self._connection.errors_occurred = False
+        return result
 
     def check(self) -> None:
         driver = self._connection.connection
@@ -56,15 +73,19 @@ class HealthCheck:
             self._connection.close()
 
     def _may_ping(self) -> bool:
-        """Return whether a ping would neither be part of a transaction nor begin one."""
+        """Return whether it is safe to ping the session, and to replace it if it is dead."""
         connection = self._connection
         if connection.in_atomic_block or not connection.autocommit:
             return False
         # A pool may lend the same session again, with autocommit off until connect() has set it.
         if not getattr(self._driver, "autocommit", True):
             return False
-        # Only the driver knows of a raw BEGIN. A session that has failed is never idle either.
-        return connection.errors_occurred or sql.dialect(connection).session_is_idle(connection)
+        dialect = sql.dialect(connection)
+        if connection.errors_occurred:
+            # The code has seen the error. A ping would also fail in a transaction that is aborted.
+            return dialect.session_is_sound(connection)
+        # Code that relies on the state of its session must get an error if that is lost.
+        return not self._is_changed and dialect.session_is_idle(connection)
 
 
 def track(connection: Any) -> None:
@@ -73,6 +94,7 @@ def track(connection: Any) -> None:
         connection._nobroker_health_check = HealthCheck(connection)
         if compat.is_on_shared_sync_thread():
             connection.execute_wrappers.insert(0, _warn_of_asyncio_run)
+    connection._nobroker_health_check.session_opened()
 
 
 def check_at_next_use() -> None:

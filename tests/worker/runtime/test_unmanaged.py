@@ -2,15 +2,15 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from unittest import mock, skipIf
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
-from django.db import OperationalError, connection, connections, transaction
+from django.db import DatabaseError, OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
-from django_nobroker import Queue, sql
+from django_nobroker import Job, Queue, sql
 from django_nobroker.worker.runtime import unmanaged
 from tests.concurrency.stage import cut_other_sessions, other_sessions
 from tests.support.elsewhere import elsewhere
@@ -25,6 +25,16 @@ def count(job):
 
 def exists(job):
     asyncio.run(Group.objects.aexists())
+
+
+def execute(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+def fail_a_query():
+    with suppress(DatabaseError):
+        execute("SELECT no_such_column")
 
 
 def close_shared_thread():
@@ -89,6 +99,51 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
     def start_jobs_elsewhere(self):
         elsewhere(self.run_jobs, lambda job: None)
 
+    def cut_pool_and_start_jobs(self):
+        cut_other_sessions()
+        eventually(lambda: not other_sessions())
+        self.run_jobs(lambda job: None)
+
+    @skipIf(connection.vendor == "sqlite", "needs a server")
+    def test_loss_of_a_changed_session_fails_one_query(self):
+        changes = {
+            "postgresql": ["BEGIN", "SELECT pg_advisory_lock(1)", "SET search_path = public"],
+            "mysql": ["BEGIN", "SELECT GET_LOCK(DATABASE(), 0)", "SET @tenant = 1"],
+        }
+        self.start_jobs_elsewhere()
+        for change in changes[connection.vendor]:
+            with self.subTest(change):
+                self.pool.submit(fail_a_query).result()
+                self.pool.submit(execute, change).result()
+                self.cut_pool_and_start_jobs()
+                self.assertRaises(OperationalError, self.in_pool, None)
+                self.in_pool(None)
+                # The new session is unchanged, so its loss fails nothing.
+                self.cut_pool_and_start_jobs()
+                self.in_pool(None)
+
+    @skipIf(connection.vendor == "sqlite", "needs a server")
+    def test_enqueueing_does_not_count_as_a_change_of_the_session(self):
+        self.start_jobs_elsewhere()
+        self.pool.submit(transaction.atomic(Queue("other").enqueue), 1).result()
+        self.pool.submit(Queue("other").enqueue_many, [2, 3]).result()
+        self.cut_pool_and_start_jobs()
+        self.assertEqual(self.pool.submit(Job.objects.filter(queue="other").count).result(), 3)
+
+    @skipIf(connection.vendor == "sqlite", "the transaction would block the jobs")
+    def test_aborted_raw_transaction_can_return_to_its_savepoint(self):
+        def write_around_an_error():
+            with raw_transaction():
+                Group.objects.create(name="saved")
+                execute("SAVEPOINT before_error")
+                fail_a_query()
+                self.start_jobs_elsewhere()
+                execute("ROLLBACK TO SAVEPOINT before_error")
+
+        self.start_jobs_elsewhere()
+        self.pool.submit(write_around_an_error).result()
+        self.assertEqual(Group.objects.get().name, "saved")
+
     def test_job_that_starts_does_not_disturb_a_thread_that_reconnects(self):
         def reconnect_and_write():
             own = connections["default"]
@@ -141,10 +196,7 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
             ping.assert_called_once()
 
         self.start_jobs_elsewhere()
-        blocks = [transaction.atomic, without_autocommit]
-        if sql.dialect(connection).reports_transactions:
-            blocks.append(raw_transaction)
-        for block in blocks:
+        for block in (transaction.atomic, without_autocommit):
             with self.subTest(block.__name__):
                 self.pool.submit(connections.close_all).result()
                 self.pool.submit(query_in_and_after, block).result()
