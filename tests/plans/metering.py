@@ -9,6 +9,7 @@ from typing import NamedTuple
 from django.db import connection
 
 import django_nobroker
+from django_nobroker.worker.runtime import unmanaged
 from tests.support.work import DEADLINE
 
 PACKAGE = f"{Path(django_nobroker.__file__).parent}/"
@@ -71,6 +72,8 @@ def origin():
         f"{frame.f_code.co_filename.removeprefix(PACKAGE)}:{line}"
         for frame, line in traceback.walk_stack(None)
         if frame.f_code.co_filename.startswith(PACKAGE)
+        # Once a worker has run, all statements pass through there, including those of the test.
+        and frame.f_code.co_filename != unmanaged.__file__
     ]
     return " < ".join(calls[:3])
 
