@@ -133,6 +133,9 @@ class WorkerFaults:
             os.kill(pid, signal.SIGSTOP)
             time.sleep(seconds)
             os.kill(pid, signal.SIGCONT)
+        if connection.vendor == "sqlite":
+            # Two freezes in a row could hold the lock for a whole lease, which the others may lose.
+            time.sleep(2.0)
 
     def most_memory(self):
         """Return the most memory that a process which still works has ever had, in MB."""
