@@ -14,6 +14,7 @@ from django_nobroker import Job, Queue, sql
 from django_nobroker.worker.runtime import unmanaged
 from tests.concurrency.stage import cut_other_sessions, other_sessions
 from tests.support.elsewhere import elsewhere
+from tests.support.statements import run_sql
 from tests.support.work import Background, Quiet, eventually, states, work, worker
 
 TAGS = ["locks", "runtime"]
@@ -27,14 +28,9 @@ def exists(job):
     asyncio.run(Group.objects.aexists())
 
 
-def execute(statement):
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
-
-
 def fail_a_query():
     with suppress(DatabaseError):
-        execute("SELECT no_such_column")
+        run_sql("SELECT no_such_column")
 
 
 def close_shared_thread():
@@ -114,7 +110,7 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
         for change in changes[connection.vendor]:
             with self.subTest(change):
                 self.pool.submit(fail_a_query).result()
-                self.pool.submit(execute, change).result()
+                self.pool.submit(run_sql, change).result()
                 self.cut_pool_and_start_jobs()
                 self.assertRaises(OperationalError, self.in_pool, None)
                 self.in_pool(None)
@@ -135,10 +131,10 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
         def write_around_an_error():
             with raw_transaction():
                 Group.objects.create(name="saved")
-                execute("SAVEPOINT before_error")
+                run_sql("SAVEPOINT before_error")
                 fail_a_query()
                 self.start_jobs_elsewhere()
-                execute("ROLLBACK TO SAVEPOINT before_error")
+                run_sql("ROLLBACK TO SAVEPOINT before_error")
 
         self.start_jobs_elsewhere()
         self.pool.submit(write_around_an_error).result()
@@ -200,6 +196,19 @@ class UnmanagedThreadTests(Quiet, TransactionTestCase):
             with self.subTest(block.__name__):
                 self.pool.submit(connections.close_all).result()
                 self.pool.submit(query_in_and_after, block).result()
+
+    @skipIf(connection.vendor == "sqlite", "the transaction would block the jobs")
+    def test_raw_transaction_is_not_pinged(self):
+        def query_in_transaction():
+            own = connections["default"]
+            with mock.patch.object(own, "is_usable", wraps=own.is_usable) as ping:
+                with raw_transaction():
+                    self.start_jobs_elsewhere()
+                    Group.objects.count()
+                ping.assert_not_called()
+
+        self.start_jobs_elsewhere()
+        self.pool.submit(query_in_transaction).result()
 
     def test_backend_that_cannot_ping_fails_no_job(self):
         own = self.pool.submit(lambda: connections["default"]).result()
