@@ -21,6 +21,7 @@ RELEASES = (
     "29fbc01",
     "810191f3",
     "c4a53eab",
+    "5dad051b",
 )
 # These promise every method without an underscore. Later ones promise what their manual names.
 WITH_ALL_METHODS = RELEASES[:4]
