@@ -224,7 +224,8 @@ class JobList(ChangeList):
         return self._found.all()
 
     def get_filters(self, request: HttpRequest) -> Any:
-        # Django's filter for the field `state` knows only the stored states, and not "retrying".
+        # Add the filters that the URL needs and a project's `list_filter` lacks. A plain "state"
+        # there doesn't count: Django's filter for that field would find no job for ?state=retrying.
         own = {
             getattr(one, "parameter_name", str(one)) for one in self.list_filter if one != "state"
         }
