@@ -30,8 +30,9 @@ IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = %s::
 INDEXES = "SELECT indexrelid::regclass::text FROM pg_index WHERE indrelid = %s::regclass"
 VALID = f"{INDEXES} AND indisvalid ORDER BY 1"
 LEFT_OVER = f"{INDEXES} AND NOT indisvalid AND indexrelid::regclass::text ~ '_cc(new|old)[0-9]*$'"
-# The transactions that a rebuild waits for. Any role can read these columns. Autovacuum has no
-# user, and gives way.
+# The transactions that would block a rebuild: those with a snapshot, or a lock on the table. The
+# query needs no privileges. The test of usesysid skips autovacuum, which PostgreSQL cancels when it
+# blocks a rebuild.
 TRANSACTIONS = """SELECT virtualtransaction FROM pg_locks JOIN pg_stat_activity USING (pid)
 WHERE datname = current_database() AND pid <> pg_backend_pid() AND usesysid IS NOT NULL
   AND (backend_xmin IS NOT NULL OR relation = %s::regclass)"""

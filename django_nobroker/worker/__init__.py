@@ -17,7 +17,7 @@ Read it in this order:
   them, and `dispatcher` passes them to `django_nobroker.events`.
 - Renew: `renewal` renews leases. `maintenance` runs recurring tasks, such as ending expired ones.
 
-`runtime` has what all this runs on: connections, threads, the process and its supervisor.
+`connections` looks after the database connections, and `runtime` the process and its supervisor.
 
 Terms:
 

@@ -7,7 +7,7 @@ from django.db import Error, connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import sql
-from django_nobroker.sql import cancelling as sessions
+from django_nobroker.sql import cancelling
 from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.own import Unreachable, WorkerConnection
 from tests.concurrency.proxy import Proxy
@@ -42,7 +42,7 @@ class KillTests(SessionTestCase):
                 driver.cursor().execute("SELECT SLEEP(120)")
 
         driver = self.other.connection
-        session = sessions.MySQLSession("default", driver)
+        session = cancelling.MySQLSession("default", driver)
         sleeping = (
             "SELECT 1 FROM information_schema.processlist"
             f" WHERE id = {driver.thread_id()} AND info = 'SELECT SLEEP(120)'"
@@ -54,7 +54,7 @@ class KillTests(SessionTestCase):
         self.assertTrue(self.other.is_usable())
 
     def test_session_is_ended_on_the_same_server(self):
-        sessions.MySQLSession("default", self.other.connection).end()
+        cancelling.MySQLSession("default", self.other.connection).end()
         eventually(lambda: not self.other.is_usable())
 
     def test_id_from_another_or_restarted_server_is_not_killed(self):
@@ -63,13 +63,13 @@ class KillTests(SessionTestCase):
             with self.subTest(real):
                 # The session that has this ID now stands for another client's.
                 driver = Answering(self.other.connection, real, former)
-                session = sessions.MySQLSession("default", driver)
+                session = cancelling.MySQLSession("default", driver)
                 session.end()
                 self.assertTrue(self.other.is_usable())
 
     def test_id_from_an_unidentified_server_is_not_killed(self):
         driver = Answering(self.other.connection, "@@port", "@@unknown")
-        sessions.MySQLSession("default", driver).end()
+        cancelling.MySQLSession("default", driver).end()
         self.assertTrue(self.other.is_usable())
 
     def test_server_is_identified_once_per_session(self):
@@ -99,14 +99,14 @@ class InterruptTests(SessionTestCase):
         proxy.stall(CANCEL_REQUEST)
         if capabilities := getattr(connection.Database, "capabilities", None):
             self.enterContext(mock.patch.object(capabilities, "has_cancel_safe", lambda: False))
-        session = sessions.PostgreSQLSession("default", other.connection)
+        session = cancelling.PostgreSQLSession("default", other.connection)
         self.assertFalse(sql.call_all([session.cancel], timeout=0.1))
         eventually(lambda: proxy.waiting)
 
     def test_pid_from_a_pooler_or_another_server_is_not_terminated(self):
         own, bystander = self.connect(), self.connect()
         own.cursor().execute("SELECT pg_advisory_lock(1)")
-        session = sessions.PostgreSQLSession("default", own.connection)
+        session = cancelling.PostgreSQLSession("default", own.connection)
         session._pid = bystander.connection.info.backend_pid
         session.cancel = mock.Mock(side_effect=Error)
         session.end()
@@ -117,9 +117,9 @@ class InterruptTests(SessionTestCase):
         own = self.connect()
         pid = own.connection.info.backend_pid
         [[port]] = execute(f"SELECT client_port FROM pg_stat_activity WHERE pid = {pid}")
-        if port != sessions.local_port(sql.descriptor(own.connection)):
+        if port != cancelling.local_port(sql.descriptor(own.connection)):
             self.skipTest("needs a direct TCP connection")
-        session = sessions.PostgreSQLSession("default", own.connection)
+        session = cancelling.PostgreSQLSession("default", own.connection)
         session.cancel = mock.Mock(side_effect=Error)
         sleeping = f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'PgSleep'"
         other = Elsewhere(own.cursor().cursor.execute, "SELECT pg_sleep(120)")

@@ -157,8 +157,11 @@ class Shortage:
         """Let jobs connect again."""
         self._worker_first_until, self._worker_lost_at = -math.inf, math.inf
 
-    def gives_way(self) -> bool:
-        """Return whether to close a connection that no job is using, and if so, let others try."""
+    def give_way_if_needed(self) -> bool:
+        """Return whether the caller must close its unused connection, because others need one.
+
+        Another process is given one for each time it asks, and our jobs pause until it has tried.
+        """
         if self._is_wanted:
             self._is_wanted, self._others_first_until = False, monotonic() + OTHERS_FIRST_FOR
             return True
@@ -182,7 +185,7 @@ class Shortage:
 
     def close_kept_if_needed(self) -> None:
         """Close it if the worker or another process is waiting for a connection."""
-        if self._kept and self.gives_way():
+        if self._kept and self.give_way_if_needed():
             self.close_kept()
 
     def connect(self, connect: Callable[[], None], waiter: Waiter) -> None:

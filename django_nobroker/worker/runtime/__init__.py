@@ -1,1 +1,1 @@
-"""Worker infrastructure: connections, threads, the watchdog and the supervisor."""
+"""A worker's processes: how they start, handle signals, restart and are supervised."""

@@ -19,6 +19,8 @@ from django_nobroker.worker.watchdog import LIMIT, STALLED_AFTER, Watchdog
 from tests.support.work import DEADLINE, Background, Quiet, eventually, states, worker
 from tests.task_samples import add
 
+TAGS = ["runtime"]
+
 
 @tag("any-database")
 class WatchdogTests(Quiet, TransactionTestCase):

@@ -10,6 +10,8 @@ from django.test import SimpleTestCase
 from django_nobroker.worker.threads import Waker, WorkerThread
 from tests.support.work import DEADLINE
 
+TAGS = ["runtime"]
+
 
 class WakerTests(SimpleTestCase):
     def setUp(self):
