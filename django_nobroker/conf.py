@@ -113,6 +113,10 @@ class Settings:
         """Return the options of a queue: its own, or the project's."""
         return self.queues.get(queue, self.defaults)
 
+    def task_or_handler(self, task: str, queue: str) -> str:
+        """Return what runs a job: its task, the HANDLER of its queue, or ""."""
+        return task or self.options(queue).handler or ""
+
     def lacks_handler(self, queue: str) -> bool:
         """Return whether the settings name nothing that runs the payload jobs of a queue."""
         return self.options(queue).handler is None and not self.has_http_workers(queue)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, cast
 
 from django.db import Error, IntegrityError, connections, transaction
@@ -18,7 +20,11 @@ from .. import sql
 from ..clock import Ahead
 from ..fields import seconds_between
 from ..models import Job, Minute, Total, WorkerProcess
+from ..output.repeats import RepeatLog
+from ..sql import refusals
 from ..transitions import moves
+from ..values.task_counts import TaskCounts
+from . import task_counters
 from .base import Event
 
 # After these moves a job was not tried: it counts neither as done nor as failed.
@@ -34,8 +40,25 @@ KIND = attrgetter("move", "job.queue", "is_expiry")
 JOB, SECONDS = attrgetter("job"), attrgetter("seconds")
 # Seconds for which the minutes of a queue are kept.
 KEEP_MINUTES = 7 * 86400
+# While the tasks' tables refuse writes, keep the counts of up to N pairs of a task and a minute.
+MOST_REFUSED = 5000
 # The counts for each queue and minute.
 Counts = dict[tuple[str, datetime], dict[str, float]]
+
+
+@dataclass
+class _Batch:
+    """Counts by the minute that are written in one transaction."""
+
+    queues: Counts = field(default_factory=dict)
+    tasks: task_counters.TaskMinutes = field(default_factory=lambda: defaultdict(TaskCounts))
+    # Why the latest transaction that added the queues' counts left out those of the tasks.
+    refusal: Error | None = None
+
+    def add_to(self, alias: str) -> None:
+        """Add the counts to a database, in the caller's transaction."""
+        add_all(alias, self.queues)
+        self.refusal = task_counters.try_to_add(alias, self.tasks)
 
 
 class WorkerStats(NamedTuple):
@@ -59,10 +82,11 @@ class Counters:
         self._lock = threading.Lock()
         self._totals = dict.fromkeys(WorkerStats._fields, 0)
         self._released = 0
-        self._minutes: Counts = {}
+        self._pending = _Batch()
         # The counts that are being written, and the sequence number of that batch.
-        self._batch: Counts = {}
+        self._batch = _Batch()
         self._batch_number = 0
+        self._refusals = RepeatLog()
 
     def leased(self, count: int) -> None:
         """Count leased jobs."""
@@ -78,7 +102,7 @@ class Counters:
                 # An expired lease was another worker's attempt.
                 for name in () if is_expiry else TOTALS.get(move, ()):
                     self._totals[name] += len(group)
-                _tally(self._minutes, group)
+                _tally(self._pending, group)
 
     @property
     def taken(self) -> int:
@@ -102,13 +126,13 @@ class Counters:
         if not self._write_batch(alias, identity):
             return False
         with self._lock:
-            self._batch, self._minutes = self._minutes, {}
+            self._batch, self._pending = self._pending, _Batch()
         self._batch_number += 1
         return self._write_batch(alias, identity)
 
     def _write_batch(self, alias: str, identity: str) -> bool:
         """Write the batch, if there is one; return whether that is done."""
-        if not self._batch:
+        if not (self._batch.queues or self._batch.tasks):
             return True
         dialect = sql.dialect(connections[alias])
         try:
@@ -120,8 +144,21 @@ class Counters:
             if isinstance(error, IntegrityError) or dialect.is_conflict(error):
                 return False
             raise
-        self._batch = {}
+        written, self._batch = self._batch, _Batch()
+        if written.refusal is not None:
+            self._postpone(written.tasks, refusals.reason(written.refusal))
         return True
+
+    def _postpone(self, minutes: task_counters.TaskMinutes, reason: str) -> None:
+        """Move the newest of the tasks' counts into the next batch."""
+        with self._lock:
+            for key in sorted(minutes, key=itemgetter(1))[-MOST_REFUSED:]:
+                self._pending.tasks[key].add(minutes[key])
+        message = (
+            "Saving the tasks' figures failed: %s. Jobs aren't affected. Check that the tables "
+            "nobroker_task_total and nobroker_task_interval can be written."
+        )
+        self._refusals.log(reason, logging.WARNING, message, reason)
 
     def _add_batch(self, alias: str, identity: str) -> None:
         """Add the current batch, unless the worker's row shows that it was already added."""
@@ -129,21 +166,21 @@ class Counters:
         is_new = worker.exclude(charted=self._batch_number).update(charted=self._batch_number)
         # Another worker may have deleted the row while this one was stalled.
         if is_new or not worker.exists():
-            add_all(alias, self._batch)
+            self._batch.add_to(alias)
 
 
 def count_now(events: Sequence[Event]) -> None:
     """Add events of one database to its counters at once. On an error, the counts are dropped."""
-    counts: Counts = {}
+    batch = _Batch()
     for event in events:
-        _tally(counts, [event])
-    if counts:
+        _tally(batch, [event])
+    if batch.queues:
         alias = events[0].job._state.db or ""
         with suppress(Error), transaction.atomic(using=alias):
-            add_all(alias, counts)
+            batch.add_to(alias)
 
 
-def _tally(minutes: Counts, group: Sequence[Event]) -> None:
+def _tally(batch: _Batch, group: Sequence[Event]) -> None:
     """Add events of one kind to the minute in which the first ended."""
     first = group[0]
     if first.move not in COLUMNS:
@@ -151,7 +188,8 @@ def _tally(minutes: Counts, group: Sequence[Event]) -> None:
     # By the database's clock, if the duration is known.
     began = cast(datetime, first.job.leased_at) if first.seconds else datetime.now(UTC)
     minute = (began + timedelta(seconds=first.seconds)).replace(second=0, microsecond=0)
-    counts = minutes.setdefault((first.job.queue, minute), defaultdict(float))
+    task_counters.tally(batch.tasks, group, minute)
+    counts = batch.queues.setdefault((first.job.queue, minute), defaultdict(float))
     for name in COLUMNS[first.move]:
         counts[name] += len(group)
     counts["wait_seconds"] += sum(map(waited, map(JOB, group)))

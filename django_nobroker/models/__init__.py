@@ -34,6 +34,7 @@ from .records import (
 )
 from .schedules import PeriodicSetting, Schedule
 from .steps import Message, Step
+from .task_counters import TaskInterval, TaskTotal
 from .tickets import GateLock, KeyControl, Ticket
 
 __all__ = [
@@ -70,6 +71,8 @@ __all__ = [
     "Schedule",
     "State",
     "Step",
+    "TaskInterval",
+    "TaskTotal",
     "Ticket",
     "Total",
     "WorkerProcess",
