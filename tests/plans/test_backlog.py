@@ -13,7 +13,8 @@ from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import Ticket
 from django_nobroker.sql.preparing import HAS_CITUS
 from tests.gates.simulation import patch_clock
-from tests.support.preparing import as_worker, needs_preparing, rows
+from tests.support.preparing import as_worker, needs_preparing
+from tests.support.statements import execute
 from tests.support.work import Quiet
 
 from .backlog import HOUR, SIZE, Backlog, end, enqueue
@@ -26,13 +27,13 @@ FREQUENT, OCCASIONAL = 1.5 * SIZE, 20 * SIZE
 
 
 def analyze(command="ANALYZE"):
-    rows(f"{command} {', '.join(TABLES)}")
+    execute(f"{command} {', '.join(TABLES)}")
 
 
 def empty_tables():
     """Leave the tables as a migration does, without rows or statistics."""
-    rows(f"TRUNCATE {', '.join(TABLES)} CASCADE")
-    rows("DELETE FROM pg_statistic WHERE starelid = ANY (%s::regclass[])", [TABLES])
+    execute(f"TRUNCATE {', '.join(TABLES)} CASCADE")
+    execute("DELETE FROM pg_statistic WHERE starelid = ANY (%s::regclass[])", [TABLES])
 
 
 def finish(count, **options):
@@ -47,12 +48,12 @@ def finish(count, **options):
 class SuddenBacklogTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
-        if rows("SHOW is_superuser") != [("on",)] or rows(HAS_CITUS) != [(False,)]:
+        if execute("SHOW is_superuser") != [("on",)] or execute(HAS_CITUS) != [(False,)]:
             self.skipTest("auto_explain needs a superuser, and the tables on this server")
         self.client.force_login(User.objects.create_superuser("root"))
         for table in TABLES:
-            rows(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
-            self.addCleanup(rows, f"ALTER TABLE {table} RESET (autovacuum_enabled)")
+            execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
+            self.addCleanup(execute, f"ALTER TABLE {table} RESET (autovacuum_enabled)")
         empty_tables()
         self.addCleanup(empty_tables)
         shared_gatekeeper.cache_clear()
@@ -108,8 +109,8 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
         finish(SIZE, batch=Batch())
         # The rows on the last pages keep VACUUM from shrinking the tables.
         enqueue("past", 2, ordered="last")
-        rows("DELETE FROM nobroker_job WHERE state = 'done'")
-        rows("DELETE FROM nobroker_ticket WHERE state = 'done'")
+        execute("DELETE FROM nobroker_job WHERE state = 'done'")
+        execute("DELETE FROM nobroker_ticket WHERE state = 'done'")
         analyze("VACUUM ANALYZE")
         # The planner believes that one ticket fills half of an index. With its default settings,
         # it may scan the tickets even for `gate = 'a'`, but it must not do so twice.
@@ -118,6 +119,6 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
     def test_tables_analyzed_empty_but_not_vacuumed(self):
         finish(100, limit=Limit(1, key="past:{number}"))
         analyze()
-        rows("DELETE FROM nobroker_job")
+        execute("DELETE FROM nobroker_job")
         analyze()
         self.check()

@@ -6,7 +6,8 @@ from django.db import connection
 from django.test import TestCase
 
 from django_nobroker.sql.preparing import PLANNER
-from tests.support.preparing import needs_preparing, rows
+from tests.support.preparing import needs_preparing
+from tests.support.statements import execute
 
 from .hot import SMALL, HotStatements
 from .tables import OnTables
@@ -42,7 +43,7 @@ class PreparingSessionTests(FullTests):
     def setUp(self):
         super().setUp()
         for name in PLANNER:
-            rows(f"SET LOCAL {name} = off")
+            execute(f"SET LOCAL {name} = off")
 
 
 class NeverAnalyzedTests(HotStatements, OnTables, TestCase):

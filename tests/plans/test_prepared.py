@@ -15,7 +15,8 @@ from django_nobroker import Queue, sql
 from django_nobroker.consuming.leasing import controls_query, read_controls
 from django_nobroker.transitions import settle, sweep
 from django_nobroker.transitions.gates.timer import WorkerTimer
-from tests.support.preparing import as_worker, needs_preparing, prepared, rows
+from tests.support.preparing import as_worker, needs_preparing, prepared
+from tests.support.statements import execute
 
 from .hot import EXPIRY, SIZES, SMALL
 from .reading import PRIMARY, explained, from_postgresql, postgresql_nodes
@@ -130,15 +131,15 @@ class GrowingTableTests(TransactionTestCase):
         make_anew()
         self.addCleanup(make_anew)
         Queue("mail").enqueue_many(range(jobs), **gates)
-        rows(f"VACUUM ANALYZE {', '.join(self.indexes)}")
+        execute(f"VACUUM ANALYZE {', '.join(self.indexes)}")
         with as_worker():
-            rows("SET plan_cache_mode = force_generic_plan")
+            execute("SET plan_cache_mode = force_generic_plan")
             send_frequent_statements()
             fill(SMALL)
             self.assertGreater(len(prepared()), 30)
             for name, statement, size in prepared():
                 values = f"({', '.join(['NULL'] * size)})" if size else ""
-                [[[found]]] = rows(f"EXPLAIN (FORMAT JSON) EXECUTE {name}{values}")
+                [[[found]]] = execute(f"EXPLAIN (FORMAT JSON) EXECUTE {name}{values}")
                 with self.subTest(statement):
                     for node in postgresql_nodes(found["Plan"]):
                         self.assert_bounded(node)

@@ -10,7 +10,7 @@ from django_nobroker import Queue, policy, sql
 from django_nobroker.models import Job
 from django_nobroker.sql import checks
 from django_nobroker.sql.session_values import session_value
-from tests.support.statements import project_default, run_sql
+from tests.support.statements import execute, project_default
 from tests.support.work import Quiet, elsewhere, states, work
 
 DIALECT = sql.dialect(connection)
@@ -20,12 +20,12 @@ DIALECT = sql.dialect(connection)
 def database_default(level):
     """Give this test's database an isolation level of its own, for the sessions that follow."""
     name = connection.ops.quote_name(connection.settings_dict["NAME"])
-    run_sql(f"ALTER DATABASE {name} SET default_transaction_isolation = '{level}'")
+    execute(f"ALTER DATABASE {name} SET default_transaction_isolation = '{level}'")
     connection.close()
     try:
         yield
     finally:
-        run_sql(f"ALTER DATABASE {name} RESET default_transaction_isolation")
+        execute(f"ALTER DATABASE {name} RESET default_transaction_isolation")
         connection.close()
 
 

@@ -4,7 +4,7 @@ import shutil
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
-from unittest import SkipTest, mock
+from unittest import SkipTest
 
 from django.core.management import call_command
 from django.db import connections
@@ -12,6 +12,7 @@ from django.test import override_settings
 
 from django_nobroker.tasks import SUPPORTED
 from tests.settings import sqlite
+from tests.support.aliases import added_database
 
 BACKEND = {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}
 TASKS = {"default": BACKEND, "books": {**BACKEND, "OPTIONS": {"DATABASE": "ledger"}}}
@@ -23,10 +24,10 @@ def with_database(alias):
 
 
 @contextmanager
-def sqlite_alias(alias, path):
-    """Add an alias to DATABASES."""
+def sqlite_alias(test_class, alias, path):
+    """Add an SQLite file to DATABASES."""
     entry = connections.configure_settings({"default": {**sqlite(), "NAME": str(path)}})["default"]
-    with mock.patch.dict(connections.settings, {alias: entry}):
+    with added_database(test_class, alias, **entry):
         try:
             yield
         finally:
@@ -43,10 +44,8 @@ class LedgerMixin:
             raise SkipTest("needs a tasks framework")
         cls.folder = Path(tempfile.mkdtemp(prefix="nobroker-ledger-"))
         cls.addClassCleanup(shutil.rmtree, cls.folder)
-        cls.enterClassContext(sqlite_alias("ledger", cls.folder / "ledger.sqlite3"))
+        cls.enterClassContext(sqlite_alias(cls, "ledger", cls.folder / "ledger.sqlite3"))
         cls.enterClassContext(override_settings(TASKS=TASKS))
-        # Set late, or the runner would look for this alias in the settings.
-        cls.enterClassContext(mock.patch.object(cls, "databases", {"default", "ledger"}))
         call_command("migrate", database="ledger", verbosity=0, skip_checks=True)
         super().setUpClass()
 
@@ -54,8 +53,7 @@ class LedgerMixin:
     def third_database(self, path):
         """Add the job database `third`, in a file that has no tables or cannot be opened."""
         with (
-            sqlite_alias("third", self.folder / path),
-            mock.patch.object(type(self), "databases", {*self.databases, "third"}),
+            sqlite_alias(type(self), "third", self.folder / path),
             with_database("third"),
         ):
             yield

@@ -6,6 +6,7 @@ from unittest import mock, skipUnless
 from django.db import connection, connections
 
 from django_nobroker import sql
+from tests.support.statements import execute
 
 needs_preparing = skipUnless(
     sql.dialect(connection).name == "PostgreSQL" and connection.Database.__name__ == "psycopg",
@@ -26,13 +27,8 @@ def as_worker(**options):
         connections["default"] = usual
 
 
-def rows(statement, params=None):
-    """Run a statement, and return its rows if it has any."""
-    with connection.cursor() as cursor:
-        cursor.execute(statement, params)
-        return cursor.description and cursor.fetchall()
-
-
 def prepared():
     """Return the name, text and number of parameters of the session's prepared statements."""
-    return rows("SELECT name, statement, cardinality(parameter_types) FROM pg_prepared_statements")
+    return execute(
+        "SELECT name, statement, cardinality(parameter_types) FROM pg_prepared_statements"
+    )

@@ -9,9 +9,16 @@ from django.db.backends.signals import connection_created
 from django_nobroker import sql
 
 
-def run_sql(statement):
+def execute(statement, params=None):
+    """Run a statement, and return its rows."""
     with connection.cursor() as cursor:
-        cursor.execute(statement)
+        cursor.execute(statement, params)
+        return cursor.fetchall() if cursor.description else []
+
+
+def ask(statement):
+    """Return the first value of a query's first row."""
+    return execute(statement)[0][0]
 
 
 @contextmanager
@@ -97,10 +104,3 @@ class Fast:
 
     def assert_at_most(self, most, counter):
         self.assertLessEqual(len(counter), most, str(counter))
-
-
-def execute(statement, params=None):
-    """Run a statement; return the rows that it answers with."""
-    with connection.cursor() as cursor:
-        cursor.execute(statement, params)
-        return cursor.fetchall() if cursor.description else []

@@ -17,7 +17,7 @@ from django_nobroker.transitions import reporting, settle
 from tests.support.citus import not_on_citus
 from tests.support.elsewhere import elsewhere
 from tests.support.rows import locked_row
-from tests.support.statements import project_default, run_sql
+from tests.support.statements import execute, project_default
 from tests.support.work import Quiet, eventually, fresh, work
 
 TAGS = ["locks"]
@@ -157,7 +157,7 @@ class TransactionTests(ProgressCase):
 @skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
 class OwnIsolationTests(ProgressCase):
     def report(self, job):
-        run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         job.set_progress(0.5)
         # What the worker does a moment later.
         if unsaved := reporting.unsaved([job]):
@@ -175,7 +175,7 @@ class OwnIsolationTests(ProgressCase):
         def handler(job):
             job.step("name", lambda: "users.csv")
             with transaction.atomic():
-                run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY")
+                execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY")
                 job.set_progress(0.5, "rows")
                 eventually(lambda: visible(job) == (0.5, "rows"))
 
@@ -224,7 +224,7 @@ class CopyTests(ProgressCase):
     def test_report_in_a_snapshot_does_not_conflict_with_the_ack(self):
         @policy(atomic=True)
         def handler(job):
-            run_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             self.load(job)
 
         self.finish(handler)
@@ -235,7 +235,7 @@ class LockTests(ProgressCase):
     @not_on_citus("a session's lock timeout doesn't reach the jobs' node")
     def test_lock_timeout_does_not_fail_the_job(self):
         def handler(job):
-            run_sql(SHORT_LOCK_WAIT[connection.vendor])
+            execute(SHORT_LOCK_WAIT[connection.vendor])
             with locked_row(job):
                 job.set_progress(0.5, "kept")
 
@@ -259,7 +259,7 @@ class LockTests(ProgressCase):
     def test_read_only_snapshot_does_not_fail_the_job(self):
         @transaction.atomic
         def handler(job):
-            run_sql("SET TRANSACTION READ ONLY")
+            execute("SET TRANSACTION READ ONLY")
             Group.objects.count()
             job.set_progress(0.5, "kept")
             Group.objects.count()
