@@ -1,7 +1,7 @@
-"""Queue and worker metrics from the database, in the Prometheus text format.
+"""Queue, task and worker metrics from the database, in the Prometheus text format.
 
-Any process can answer, and all give the same numbers. The counters are in `Total`, where nothing is
-deleted, so they never fall.
+Any process can answer, and all give the same numbers. The counters are in `Total` and `TaskTotal`,
+where nothing is deleted, so they never fall.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from typing import Any
 from django.db.models import Sum
 
 from .. import sql
-from ..models import QueueControl, Schedule, State, Total, WorkerProcess
+from ..models import QueueControl, Schedule, State, TaskTotal, Total, WorkerProcess
 from ..sql import formats
+from ..values.task_counts import SUMS
 from . import health, schedules, stalls, stats
 from .presence import Presence
 
@@ -25,6 +26,8 @@ MOST = 10_000
 MOST_QUEUES = 500
 # Cannot collide with a valid queue name. Queue names need no escaping in labels.
 OTHERS = "(others)"
+# For the names of tasks, which may contain anything.
+ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 # The columns of Total, with the name of each counter and what it counts.
 COUNTERS = {
     "done": ("nobroker_jobs_done_total", "Jobs that succeeded."),
@@ -76,6 +79,7 @@ def text(alias: str) -> str:
             *_workers(alias),
             *_project_gauges(presence, blocked),
             *_counters(totals, queues),
+            *_task_counters(alias),
         ]
     )
 
@@ -144,6 +148,15 @@ def _counters(totals: Mapping[str, Mapping[str, Any]], queues: list[str]) -> Ite
     for column, (name, description) in COUNTERS.items():
         values = {queue: row[column] for queue, row in totals.items()}
         yield _family(name, "counter", description, _samples(values, queues))
+
+
+def _task_counters(alias: str) -> Iterable[str]:
+    totals = TaskTotal.objects.using(alias).order_by("name")
+    labelled = [(f'task="{one.name.translate(ESCAPES)}"', one) for one in totals]
+    for column in SUMS:
+        name, description = COUNTERS[column]
+        samples = [(labels, getattr(one, column)) for labels, one in labelled]
+        yield _family(name.replace("nobroker_", "nobroker_task_"), "counter", description, samples)
 
 
 def _totals(alias: str) -> dict[str, Mapping[str, Any]]:
