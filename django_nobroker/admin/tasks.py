@@ -1,9 +1,10 @@
-"""The list of tasks and the page of each: counts, failure rate and run times."""
+"""The list of tasks and the page of each: their jobs now, and their attempts in a period."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
-from heapq import nlargest
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -12,144 +13,185 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from ..models import SETTLED
-from ..reports import task_history, task_stats
-from ..reports.figures import duration, instant, moment, number
-from ..reports.states import STATUS_FILTERS, Status
+from .. import conf
+from ..models import TaskTotal
+from ..reports import task_jobs, task_stats
+from ..reports.activity import Period
+from ..reports.figures import duration, instant, moment, number, percent
+from ..reports.states import DUE, Status
+from ..reports.task_jobs import JobCounts
 from ..reports.task_stats import TaskReport, TaskStats
+from ..values.task_counts import TaskCounts
 from . import databases
 from .changelist import scanning
 from .display import cells
 from .display.queue_rows import Figure
-from .display.task_charts import charted
+from .display.task_charts import Interval, charted
 
 if TYPE_CHECKING:
     from .changelist.lists import JobListAdmin
 
+
+class PeriodChoice(NamedTuple):
+    """A period, with its name and that of the period before."""
+
+    period: Period
+    label: Any
+    before: Any
+
+
 PERIODS = {
-    "hour": (gettext_lazy("Last hour"), timedelta(hours=1)),
-    "day": (gettext_lazy("Last day"), timedelta(days=1)),
-    "week": (gettext_lazy("Last week"), timedelta(weeks=1)),
+    "hour": PeriodChoice(task_stats.HOUR, gettext_lazy("Last hour"), gettext_lazy("hour before")),
+    "day": PeriodChoice(task_stats.DAY, gettext_lazy("Last day"), gettext_lazy("day before")),
+    "week": PeriodChoice(task_stats.WEEK, gettext_lazy("Last week"), gettext_lazy("week before")),
 }
+DEFAULT_PERIOD = "day"
 SLOWEST = 5
 
 
 def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> HttpResponse:
     """Show the figures of one task, or of all tasks."""
     pages.check_access(request)
-    if task and "\0" in task:
+    hidden = hidden_tasks(pages, request)
+    if task and ("\0" in task or task in hidden):
         raise Http404
-    now, period = datetime.now(UTC), request.GET.get("period", "")
-    start = now - PERIODS[period][1] if period in PERIODS else None
-    report = task_stats.report(databases.current(), scanning.scan_limit(request), task, start, now)
-    tasks = {task: report.tasks.get(task, TaskStats())} if task else report.tasks
-    depth = {scanning.DEPTH: "all"} if scanning.is_full_scan(request) else {}
-    kept = {"period": period, **depth} if start else depth
-    links = _Links(pages, depth, kept, report.since if start else None)
+    alias, period = databases.current(), request.GET.get("period", "")
+    period = period if period in PERIODS else DEFAULT_PERIOD
+    report = task_stats.report(alias, PERIODS[period].period, task)
+    jobs = task_jobs.count(alias, scanning.scan_limit(request))
+    names = [task] if task else sorted({*report.tasks, *jobs.tasks} - hidden)
+    page = _Page(pages, request, period, report, jobs)
+    uncounted = task_stats.among_others(alias, names)
     context: dict[str, Any] = {
         "title": _("Task %(name)s") % {"name": task} if task else _("Tasks"),
-        "sheets": [*pages.sheets, "nobroker/queues.css", "nobroker/charts.css"],
-        "crumbs": [(links.page("tasks"), _("Tasks"))] if task else [],
-        "rows": [_row(links, name, tasks[name]) for name in sorted(tasks)],
-        "periods": links.periods(),
-        "since": report.since and instant(report.since),
-        "is_cut": report.is_cut,
-        "is_pruned": not report.is_cut and report.since != start,
-        "limit": number(scanning.LOOKED_THROUGH),
-        "url_of_all": f"?{urlencode({**kept, scanning.DEPTH: 'all'})}",
+        "sheets": [
+            *pages.sheets,
+            "nobroker/queues.css",
+            "nobroker/charts.css",
+            "nobroker/tasks.css",
+        ],
+        "crumbs": [(page.url("tasks"), _("Tasks"))] if task else [],
+        "rows": [page.row(name, is_counted=name not in uncounted) for name in names],
+        "period": PERIODS[period],
+        "periods": [(one.label, page.query(key), key == period) for key, one in PERIODS.items()],
+        "since": report.since and instant(max(report.since, report.edges[0])),
+        "most_tasks": uncounted and number(TaskTotal.MOST),
+        "url_of_all": jobs.capped and f"?{urlencode({'period': period, scanning.DEPTH: 'all'})}",
     }
-    if task and report.finished:
-        intervals = task_history.intervals(report, start, now)
-        context |= charted(intervals, [links.interval(task, one) for one in intervals])
-        context["slowest"] = _slowest(pages, request, report)
+    if task:
+        context["slowest"] = page.slowest(task)
+    if task in report.tasks and report.tasks[task].current.attempts:
+        context |= charted(page.intervals(task))
     return pages.render(request, "task" if task else "tasks", context)
 
 
-class _Links(NamedTuple):
-    """Builds links that keep a page's period and scan limit."""
+def hidden_tasks(pages: JobListAdmin, request: HttpRequest) -> set[str]:
+    """Return the names of the handlers if `get_queryset()` may hide their queues from a user."""
+    if not pages.get_queryset(request).query.has_filters():
+        return set()
+    settings = conf.current()
+    return {one.handler for one in (settings.defaults, *settings.queues.values()) if one.handler}
+
+
+def job_filters(task: str) -> dict[str, str]:
+    """Return the parameters with which the list of jobs shows those of a task or a handler."""
+    settings = conf.current()
+    queues = [name for name, one in settings.queues.items() if one.handler == task]
+    if len(queues) > 1 or settings.defaults.handler == task:
+        return {"task": "", "q": task}
+    return {"task": "", "queue": queues[0]} if queues else {"task": task}
+
+
+@dataclass
+class _Page:
+    """Formats the reports of one request. Its links keep the period and the scan limit."""
 
     pages: JobListAdmin
-    # The query parameters for a list of jobs, and for another page of tasks.
-    depth: dict[str, str]
-    kept: dict[str, str]
-    since: datetime | None
+    request: HttpRequest
+    period: str
+    report: TaskReport
+    jobs: JobCounts
 
-    def page(self, *address: str) -> str:
-        return f"{self.pages.address(*address)}?{urlencode(self.kept)}".rstrip("?")
+    def query(self, period: str) -> str:
+        return f"?{self._encoded({} if period == DEFAULT_PERIOD else {'period': period})}"
 
-    def periods(self) -> list[tuple[Any, str, bool]]:
-        """Return the label and URL of each period, and whether it is the current one."""
-        queries = {
-            label: {"period": name, **self.depth} for name, (label, _span) in PERIODS.items()
+    def url(self, *address: str) -> str:
+        return f"{self.pages.address(*address)}{self.query(self.period)}".rstrip("?")
+
+    def row(self, task: str, *, is_counted: bool) -> dict[str, Any]:
+        """Return a task's jobs by status, and each figure with that of the period before."""
+        stats = self.report.tasks.get(task, TaskStats())
+        before = _texts(stats.before) if self.report.has_before and is_counted else {}
+        return {
+            "name": cells.breakable(task),
+            "url": self.url("task", quote(task)),
+            "jobs": [self._count(task, one) for some in task_jobs.COUNTED.values() for one in some],
+            **{
+                key: {"text": text if is_counted else "–", "before": before.get(key)}
+                for key, text in _texts(stats.current).items()
+            },
         }
-        choices = [*queries.items(), (_("All"), self.depth)]
-        return [(label, f"?{urlencode(query)}", query == self.kept) for label, query in choices]
 
-    def state_query(self, task: str, state: str) -> str:
-        since = {"since": self.since.isoformat()} if self.since and state in SETTLED else {}
-        return urlencode({"task": task, "state": state, **since, **self.depth})
+    def intervals(self, task: str) -> list[Interval]:
+        found = []
+        steps = zip(pairwise(self.report.edges), self.report.tasks[task].steps, strict=True)
+        for (start, end), counts in steps:
+            # An interval from before the first count would suggest that no job ran in it.
+            if end > (self.report.since or start) or counts.attempts:
+                done = self._jobs_url(task, state="done", since=start, before=end)
+                failed = self._jobs_url(task, failed_since=start, failed_before=end)
+                urls = (done if counts.done else "", failed if counts.failed else "")
+                found.append(Interval(start, end, counts, *urls))
+        return found
 
-    def interval(self, task: str, interval: task_history.Interval) -> str:
-        """Return the URL of an interval's jobs, or "" if it has none."""
-        if not interval.stats.counts.total():
-            return ""
-        times = {"since": interval.start.isoformat(), "before": interval.end.isoformat()}
-        query = urlencode({"task": task, **times, **self.depth})
-        return f"{self.pages.address('changelist')}?{query}"
+    def slowest(self, task: str) -> list[dict[str, Any]]:
+        rows: Any = self.pages.get_queryset(self.request)
+        limit = scanning.scan_limit(self.request)
+        times = task_jobs.slowest(rows, task, self.report.edges[0], limit, SLOWEST)
+        jobs = {job.pk: job for job in self.pages.read(self.request, rows.filter(pk__in=times))}
+        return [
+            {
+                "job": jobs[pk],
+                "url": self.pages.address("change", pk),
+                "took": duration(seconds),
+                "finished": moment(jobs[pk].finished_at, jobs[pk].now),
+            }
+            for pk, seconds in times.items()
+            if pk in jobs
+        ]
 
-
-def _slowest(pages: JobListAdmin, request: HttpRequest, report: TaskReport) -> list[dict[str, Any]]:
-    timed = ((job.run_time, job.pk) for job in report.finished if job.run_time is not None)
-    times = {pk: seconds for seconds, pk in nlargest(SLOWEST, timed)}
-    rows = pages.get_queryset(request).filter(pk__in=times)
-    jobs = {job.pk: job for job in pages.read(request, rows)}
-    return [
-        {
-            "job": jobs[pk],
-            "url": pages.address("change", pk),
-            "run_time": duration(seconds),
-            "finished": moment(jobs[pk].finished_at, jobs[pk].now),
-        }
-        for pk, seconds in times.items()
-        if pk in jobs
-    ]
-
-
-def _row(links: _Links, name: str, stats: TaskStats) -> dict[str, Any]:
-    counts = [
-        Figure(
+    def _count(self, task: str, status: Status) -> Figure:
+        if task == TaskTotal.OTHERS:
+            return Figure(str(status.label), "–")
+        count = self.jobs.tasks[task][status]
+        return Figure(
             str(status.label),
-            number(stats.counts[status]),
+            number(count, or_more=status in self.jobs.capped),
             "admin:nobroker_job_changelist",
-            links.state_query(name, state),
-            is_bad=status == Status.DEAD and stats.counts[status] > 0,
+            self._encoded(job_filters(task) | {"state": DUE if status == Status.READY else status}),
+            is_bad=status == Status.DEAD and count > 0,
         )
-        for status, state in zip(Status, STATUS_FILTERS, strict=True)
-    ]
-    share = stats.failure_rate
-    rate = Figure(
-        _("Failure rate"), "–" if share is None else f"{number(round(100 * share, 1), 1)}%"
-    )
-    median = duration(stats.run_time(50))
-    total = duration(sum(stats.run_times) if stats.run_times else None)
-    times = [
-        Figure(_("Median"), median),
-        Figure(_("95th percentile"), duration(stats.run_time(95))),
-        Figure(_("Longest"), duration(stats.run_time(100))),
-        Figure(_("Total"), total),
-    ]
+
+    def _jobs_url(self, task: str, state: str = "", **times: datetime) -> str:
+        if task == TaskTotal.OTHERS:
+            return ""
+        filters = job_filters(task) | ({"state": state} if state else {})
+        filters |= {name: time.isoformat() for name, time in times.items()}
+        return f"{self.pages.address('changelist')}?{self._encoded(filters)}"
+
+    def _encoded(self, params: dict[str, str]) -> str:
+        depth = {scanning.DEPTH: "all"} if scanning.is_full_scan(self.request) else {}
+        return urlencode(params | depth)
+
+
+def _texts(counts: TaskCounts) -> dict[str, str]:
     return {
-        "name": cells.breakable(name),
-        "url": links.page("task", quote(name)),
-        "overview": [
-            *counts,
-            rate,
-            Figure(_("Median run time"), median),
-            Figure(_("Total run time"), total),
-        ],
-        "sections": [
-            (_("Jobs"), counts),
-            (_("Failures"), [Figure(_("Failed attempts"), number(stats.failed_attempts)), rate]),
-            (_("Run time"), times),
-        ],
+        "done": number(counts.done),
+        "failed": number(counts.failed),
+        "rate": percent(counts.failure_rate),
+        "died": number(counts.dead),
+        "median": duration(counts.run_time(50)),
+        "p95": duration(counts.run_time(95)),
+        "longest": duration(counts.run_time(100)),
+        "total": duration(counts.run_seconds if counts.attempts else None),
     }

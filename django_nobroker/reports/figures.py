@@ -30,12 +30,27 @@ def rate(value: float) -> str:
     return number(value, 1 if 0 < value < 10 else 0)
 
 
+def percent(share: float | None) -> str:
+    """Format a share as a percentage, which is 0 or 100 only if the share is; a dash for None."""
+    if share is None:
+        return "–"
+    if 0 < share < 0.001:
+        return f"<{percent(0.001)}"
+    if 0.999 < share < 1:
+        return f">{percent(0.999)}"
+    return f"{number(round(100 * share, 1), 1)}%"
+
+
 def duration(seconds: float | None) -> str:
     """Return a duration by its two largest units; a dash for None."""
     if seconds is None:
         return "–"
+    if 0 < seconds < 0.001:
+        return f"<{duration(0.001)}"
     if 0 < seconds < 1:
-        return _("%(count)s ms") % {"count": number(seconds * 1000)}
+        milliseconds = round(seconds * 1000, 1)
+        decimals = 1 if milliseconds < 10 and milliseconds % 1 else 0
+        return _("%(count)s ms") % {"count": number(milliseconds, decimals)}
     if seconds < MINUTE:
         decimals = 1 if seconds < 10 and seconds != round(seconds) else 0
         return _("%(count)s s") % {"count": number(seconds, decimals)}

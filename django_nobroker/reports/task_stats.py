@@ -1,128 +1,98 @@
-"""Counts, failure rates and run times per task, computed from the job rows.
+"""Each task's successes, failures and run times in a period, and in the period before.
 
-There is no index on the task column, so only the newest jobs are read. Done and dead jobs always
-cover the same period: dead ones are kept longer, and would otherwise inflate the failure rate.
+Workers count them (see `events.task_counters`), so they don't depend on which jobs are still
+stored. They lag by up to ten seconds.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
-from math import ceil
-from typing import Any, NamedTuple
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import NamedTuple
 
-from django.db.models import Count, Q, Value
+from django.utils import timezone
 
-from .. import conf
-from ..models import SETTLED, Job, State
-from .selection import select
-from .states import CONDITIONS, Status, stored_as
+from ..models import TaskInterval, TaskTotal
+from ..values.task_counts import COLUMNS, TaskCounts
+from .activity import Period
 
-# The shortest period covered, in seconds, however short KEEP_DONE is.
-MIN_PERIOD = 3600
+HOUR = Period(60, 1)
+DAY = Period(24, 60)
+WEEK = Period(56, 180)
 
 
-@dataclass(slots=True)
+@dataclass
 class TaskStats:
-    """The figures of one task."""
+    """The counts of one task in each step of a period, and in the whole period before."""
 
-    counts: Counter[str] = field(default_factory=Counter)
-    # The attempts of done and dead jobs.
-    attempts: int = 0
-    # Seconds from claim to ack, for each done job.
-    run_times: list[float] = field(default_factory=list)
+    steps: list[TaskCounts] = field(default_factory=list)
+    before: TaskCounts = field(default_factory=TaskCounts)
 
-    @property
-    def failed_attempts(self) -> int:
-        """The number of attempts that failed."""
-        return max(0, self.attempts - self.counts[Status.DONE])
-
-    @property
-    def failure_rate(self) -> float | None:
-        """The share of attempts that failed, or None if there were no attempts."""
-        return self.failed_attempts / self.attempts if self.attempts else None
-
-    def add(self, job: FinishedJob) -> None:
-        """Count a finished job."""
-        self.counts[job.state] += 1
-        if job.state != State.CANCELLED:
-            self.attempts += job.attempts
-        if job.run_time is not None:
-            self.run_times.append(job.run_time)
-
-    def run_time(self, percentile: int) -> float | None:
-        """Return a percentile of the run times in seconds, or None if no job is done."""
-        rank = ceil(len(self.run_times) * percentile / 100)
-        return sorted(self.run_times)[rank - 1] if rank else None
-
-
-class FinishedJob(NamedTuple):
-    """What the charts need to know of a job. Only a done job has a run time."""
-
-    pk: int
-    state: str
-    attempts: int
-    finished_at: datetime
-    run_time: float | None
+    @cached_property
+    def current(self) -> TaskCounts:
+        """The sum of the steps."""
+        return total(self.steps)
 
 
 class TaskReport(NamedTuple):
-    """The figures by task, the start of their period, and whether the scan limit was reached."""
+    """The tasks that had an attempt in a period or in the one before."""
 
     tasks: dict[str, TaskStats]
+    # The start of each step, and the end of the last one, which is in the future.
+    edges: list[datetime]
+    # When workers first counted any task, or None if they never have.
     since: datetime | None
-    is_cut: bool
-    # Empty in a report on all tasks.
-    finished: list[FinishedJob]
+
+    @property
+    def has_before(self) -> bool:
+        """Whether workers were already counting in the period before."""
+        return self.since is not None and self.since < self.edges[0]
 
 
 def report(
-    alias: str, scan_limit: int | None, task: str | None, start: datetime | None, now: datetime
+    alias: str, period: Period, task: str | None = None, now: datetime | None = None
 ) -> TaskReport:
-    """Return the figures of one task or all, from about `scan_limit` jobs per stored state.
-
-    Jobs that finished before `start` are left out.
-    """
-    wanted = max(filter(None, [_retained_since(now), start]), default=None)
-    cutoffs = [_cutoff(alias, state, "finished_at", scan_limit) for state in SETTLED]
-    since = max(filter(None, [wanted, *cutoffs]), default=None)
-    last_omitted = _cutoff(alias, State.READY, "pk", scan_limit) or 0
-    jobs: Any = Job.objects.using(alias).filter(Q(task=Value(task)) if task else ~Q(task=""))
-    tasks: dict[str, TaskStats] = defaultdict(TaskStats)
-    # One query per index.
-    for condition in (stored_as([State.READY]) & Q(pk__gt=last_omitted), stored_as([State.LEASED])):
-        counts = {status: Count("pk", filter=matches) for status, matches in CONDITIONS.items()}
-        for row in jobs.filter(condition).values("task").annotate(**counts):
-            tasks[row.pop("task")].counts.update(row)
-    finished = []
-    for name, job in _finished(jobs.filter(finished_at__gte=since) if since else jobs):
-        tasks[name].add(job)
-        if task:
-            finished.append(job)
-    return TaskReport(dict(tasks), since, bool(last_omitted) or since != wanted, finished)
+    """Return the figures of one task, or of all. Steps of less than an hour are kept for hours."""
+    totals = list(TaskTotal.objects.using(alias).only("name", "since"))
+    names = {one.pk: one.name for one in totals}
+    length = TaskInterval.MINUTE if period.minutes < TaskInterval.HOUR else TaskInterval.HOUR
+    edges = _edges(period, now or datetime.now(UTC))
+    rows = TaskInterval.objects.using(alias).filter(
+        minutes=length, start__gte=edges[0] - timedelta(seconds=period.seconds)
+    )
+    if task is not None:
+        rows = rows.filter(task=TaskTotal.id_of(task))
+    found: dict[int, TaskStats] = {}
+    for pk, start, *row in rows.values_list("task", "start", *COLUMNS):
+        if pk not in found:
+            found[pk] = TaskStats([TaskCounts() for _ in range(period.steps)])
+        # The database's clock may be ahead of ours.
+        place = min((start - edges[0]) // (edges[1] - edges[0]), period.steps - 1)
+        (found[pk].before if place < 0 else found[pk].steps[place]).add(TaskCounts.from_row(*row))
+    tasks = {name: found[pk] for pk, name in names.items() if pk in found}
+    return TaskReport(tasks, edges, min((one.since for one in totals), default=None))
 
 
-def _finished(jobs: Any) -> Iterator[tuple[str, FinishedJob]]:
-    """Yield each finished job with its task."""
-    columns = ("task", "pk", "state", "attempts", "leased_at", "finished_at")
-    rows = jobs.filter(stored_as(SETTLED)).values_list(*columns)
-    for task, pk, state, attempts, start, end in rows.iterator():
-        ran = max(0.0, (end - start).total_seconds()) if start and state == State.DONE else None
-        yield task, FinishedJob(pk, state, attempts, end, ran)
+def total(steps: Iterable[TaskCounts]) -> TaskCounts:
+    """Return the sum of several counts."""
+    summed = TaskCounts()
+    for step in steps:
+        summed.add(step)
+    return summed
 
 
-def _retained_since(now: datetime) -> datetime | None:
-    """Return the time before which done jobs are deleted by default, or None."""
-    keep = conf.current().defaults.keep_done
-    if keep is None or keep > now.timestamp():
-        return None
-    return now - timedelta(seconds=max(keep, MIN_PERIOD))
+def among_others(alias: str, tasks: Iterable[str]) -> set[str]:
+    """Return which of these tasks have no figures of their own, because too many others do."""
+    counted = set(TaskTotal.objects.using(alias).values_list("name", flat=True))
+    return set(tasks) - counted if TaskTotal.OTHERS in counted else set()
 
 
-def _cutoff(alias: str, state: str, column: str, limit: int | None) -> Any:
-    """Return a column of the first job beyond the newest `limit` in a state, or None."""
-    if limit is None:
-        return None
-    return select(alias, state=state).values_list(column, flat=True)[limit:].first()
+def _edges(period: Period, now: datetime) -> list[datetime]:
+    """Return times in UTC at which stored intervals begin, as round as possible in local time."""
+    last = now.replace(minute=now.minute - now.minute % period.minutes, second=0, microsecond=0)
+    if hours := period.minutes // TaskInterval.HOUR:
+        last -= timedelta(hours=timezone.localtime(last).hour % hours)
+    step = timedelta(minutes=period.minutes)
+    return [last + step * place for place in range(1 - period.steps, 2)]

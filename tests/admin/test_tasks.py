@@ -9,12 +9,15 @@ from django.contrib.admin.utils import quote
 from django.test import TestCase, override_settings
 from django.urls import reverse
 
+from django_nobroker import Queue
+from django_nobroker.admin import JobAdmin
 from django_nobroker.admin.changelist import scanning
-from django_nobroker.models import Job
+from django_nobroker.models import Job, TaskTotal
+from django_nobroker.reports.figures import instant
 from tests.support.admin.queues import text
 from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
-from tests.support.reports import one_of_each
+from tests.support.reports import count_attempts, one_of_each
 
 from .letters import EVIL
 
@@ -23,10 +26,14 @@ LIST = reverse("admin:nobroker_job_tasks")
 PAGE = reverse("admin:nobroker_job_task", args=[quote(TASK)])
 
 
-def finished(state="done", *, ago=0, ran=1, attempts=1, task=TASK):
+def finished(state="done", *, ago=0, ran=1, task=TASK):
     end = datetime.now(UTC) - timedelta(seconds=ago)
     times = {"leased_at": end - timedelta(seconds=ran), "finished_at": end}
-    return Job.objects.create(task=task, payload_text="{}", state=state, attempts=attempts, **times)
+    return Job.objects.create(task=task, payload_text="{}", state=state, attempts=1, **times)
+
+
+def hours_ago(hours):
+    return datetime.now(UTC) - timedelta(hours=hours)
 
 
 class TaskPageTests(TestCase):
@@ -36,41 +43,74 @@ class TaskPageTests(TestCase):
     def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
-        with self.assertNumQueries(11 + BAR_QUERIES):
+        with self.assertNumQueries(12 + BAR_QUERIES):
             self.assertContains(self.client.get(LIST), f'href="{PAGE}"')
-        counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Done 1 Dead 1 Cancelled 1"
+        counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Dead 1"
         self.assertIn(counts, text(self.client.get(PAGE)))
 
     def test_task_page_shows_failure_rate_and_run_times(self):
-        for seconds in range(1, 20):
-            finished(ran=seconds)
-        finished(ran=50, attempts=3)
-        finished("dead", ran=900, attempts=3)
-        finished("cancelled")
+        count_attempts(TASK, done=[8] * 10 + [16] * 9 + [50], failed=5, dead=1)
         page = text(self.client.get(PAGE))
-        self.assertIn("Failed attempts 5 Failure rate 20.0%", page)
-        self.assertIn("Median 10 s 95th percentile 19 s Longest 50 s", page)
+        self.assertIn("Done 20 Failed attempts 5 Failure rate 20.0% Jobs that died 1", page)
+        self.assertIn("Median 8 s 95th percentile 16 s Longest 50 s", page)
 
-    def test_old_dead_letters_do_not_inflate_the_failure_rate(self):
-        finished("dead", ago=9000)
-        for ago in range(4):
-            finished(ago=ago)
-        with override_settings(NOBROKER={"KEEP_DONE": 7200}):
-            self.assertIn("rate 0.0%", text(self.client.get(PAGE)))
-        with mock.patch.object(scanning, "LOOKED_THROUGH", 2):
-            self.assertRegex(text(self.client.get(PAGE)), "newest 2 jobs.*rate 0.0%")
-            self.assertIn("rate 20.0%", text(self.client.get(PAGE, {"depth": "all"})))
+    def test_figures_stand_beside_those_of_the_period_before(self):
+        count_attempts(TASK, done=[1] * 12_000, at=hours_ago(30))
+        count_attempts(TASK, done=[4] * 12_000)
+        self.assertIn("Median 4 s day before: 1 s", text(self.client.get(PAGE)))
+        self.assertIn("12,000 0.0% 4 s was 1 s", text(self.client.get(LIST)))
+
+    def test_page_says_since_when_it_has_figures(self):
+        self.assertContains(self.client.get(PAGE), "No attempts have been counted yet.")
+        count_attempts(TASK, done=[1], at=(first := hours_ago(2)))
+        page = self.client.get(PAGE)
+        self.assertContains(page, f"Attempts since {instant(first.replace(second=0))}")
+        self.assertNotContains(page, "day before")
+
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
+    def test_capped_count_of_jobs_is_marked(self):
+        for ago in range(5):
+            finished("dead", ago=ago)
+        page = self.client.get(PAGE)
+        self.assertIn("Running 0 Dead 3+", text(page))
+        self.assertIn("Dead 5 ", text(self.client.get(PAGE + page.context["url_of_all"])))
+
+    @mock.patch.object(TaskTotal, "MOST", 1)
+    def test_task_without_counters_of_its_own_shows_no_zeros(self):
+        count_attempts("another.task", TASK, failed=1)
+        self.assertRegex(text(self.client.get(PAGE)), "“.others.”.*Failed attempts – ")
 
     def test_charts_show_a_slowdown_and_link_to_the_jobs_of_each_interval(self):
-        old, letter = finished(ago=50_000), finished("dead", ago=20_000, attempts=2)
-        new = finished(ran=3)
+        old, new = finished(ago=50_000), finished(ran=3)
         finished(task="other.task")
+        count_attempts(TASK, done=[1], at=old.finished_at)
+        count_attempts(TASK, failed=3, dead=1, at=hours_ago(5))
+        count_attempts(TASK, done=[3], at=new.finished_at)
         charts = self.client.get(PAGE).context["charts"]
         drawn = [list(filter(None, one.values)) for chart in charts for one in chart.series]
-        self.assertEqual(drawn, [[1, 1], [1], [], [2], [1, 3], [1, 3]])
+        self.assertEqual(drawn, [[1, 1], [2], [1], [1, 3], [1, 3]])
         urls = map(unescape, re.findall('href="(.*?)"', charts[2].drawing))
         lists = [self.client.get(url).context["cl"].result_list for url in urls]
-        self.assertEqual(lists, [[old], [letter], [new]])
+        self.assertEqual(lists, [[old], [new]])
+
+    def test_handler_links_to_the_jobs_of_all_its_queues(self):
+        jobs = [Queue(name).enqueue(1) for name in "abc"]
+        for queues in ("a", "ab"):
+            with self.settings(NOBROKER={"QUEUES": {one: {"HANDLER": TASK} for one in queues}}):
+                [row] = self.client.get(LIST).context["rows"]
+                ready = row["jobs"][0]
+                listed = self.client.get(f"{reverse(ready.page)}?{ready.query}").context["cl"]
+            self.assertEqual(ready.text, str(len(queues)))
+            self.assertCountEqual(listed.result_list, jobs[: len(queues)])
+
+    @override_settings(NOBROKER={"QUEUES": {"payroll": {"HANDLER": TASK}}})
+    def test_narrowed_admin_does_not_reveal_handlers(self):
+        count_attempts(TASK, failed=1)
+        self.assertContains(self.client.get(LIST), PAGE)
+        own = Job.objects.using("default").filter(queue="mail")
+        with mock.patch.object(JobAdmin, "get_queryset", return_value=own):
+            self.assertNotContains(self.client.get(LIST), PAGE)
+            self.assertEqual(self.client.get(PAGE).status_code, 404)
 
     def test_five_slowest_jobs_are_listed_masked_and_escaped(self):
         jobs = {seconds: finished(ran=seconds) for seconds in (3, 6, 1, 5, 2, 4)}
@@ -81,25 +121,17 @@ class TaskPageTests(TestCase):
         self.assertNotContains(page, "hunter2")
         self.assertNotContains(page, "<script>alert")
 
-    @override_settings(NOBROKER={"KEEP_DONE": None})
     def test_period_applies_to_the_total_run_time_and_the_links(self):
-        for hours in (0, 2, 30, 200):
-            finished(ago=3600 * hours, ran=2)
-        for count, period in enumerate(("hour", "day", "week", "unknown"), 1):
+        for hours in (200, 30, 2, 0):
+            count_attempts(TASK, done=[2], at=hours_ago(hours))
+        for period, count in {"hour": 1, "day": 2, "week": 3, "unknown": 2}.items():
             [row] = self.client.get(LIST, {"period": period}).context["rows"]
-            figures = {one.label: one for one in row["overview"]}
-            self.assertEqual(figures["Total run time"].text, f"{2 * count} s")
+            self.assertEqual(row["total"]["text"], f"{2 * count} s")
             self.assertIn(f"Done {count} ", text(self.client.get(row["url"])))
-            done = self.client.get(f"{reverse(figures['Done'].page)}?{figures['Done'].query}")
-            self.assertEqual(done.context["cl"].result_count, count)
-
-    def test_page_says_if_keep_done_shortens_the_period(self):
-        for period, count in (("hour", 0), ("day", 0), ("week", 1)):
-            self.assertContains(self.client.get(PAGE, {"period": period}), "KEEP_DONE", count)
 
     def test_unusual_task_names_are_escaped_and_linked(self):
         for name in (EVIL, "a/history", "a\nb"):
-            finished(task=name)
+            count_attempts(name, done=[1])
         rows = self.client.get(LIST).context["rows"]
         self.assertEqual(len(rows), 3)
         for row in rows:

@@ -13,6 +13,8 @@ class FigureTests(SimpleTestCase):
         for seconds, expected in (
             (None, "–"),
             (0, "0 s"),
+            (0.0004, "<1 ms"),
+            (0.0019, "1.9 ms"),
             (0.0123, "12 ms"),
             (2, "2 s"),
             (2.34, "2.3 s"),
@@ -22,6 +24,10 @@ class FigureTests(SimpleTestCase):
             (86400 * 400, "400 d 0 h"),
         ):
             self.assertEqual(figures.duration(seconds), expected)
+
+    def test_percentage_does_not_round_away_a_rare_outcome(self):
+        shown = [figures.percent(share) for share in (None, 0, 1e-5, 2 / 3, 0.99999, 1)]
+        self.assertEqual(shown, ["–", "0.0%", "<0.1%", "66.7%", ">99.9%", "100.0%"])
 
     def test_numbers_follow_the_active_language(self):
         self.assertEqual(figures.number(1234567, or_more=True), "1,234,567+")

@@ -18,6 +18,7 @@ from django_nobroker.api.workers import RemoteWorker
 from django_nobroker.transitions import moves, steps
 from django_nobroker.transitions.gates import joining
 from tests.support.citus import not_on_citus
+from tests.support.reports import count_attempts
 
 # Values of a query's `commandType` in a parse tree.
 UPDATE, INSERT, DELETE = "2", "3", "4"
@@ -163,6 +164,11 @@ class RefusedFormsTests(TestCase):
         job = Queue().enqueue({})
         with self.assertAccepted():
             joining._shift("default", [job.pk], timedelta(minutes=1), skip_locked=True)
+
+    def test_counts_of_tasks(self):
+        with self.assertAccepted():
+            for tasks in ("a", "abc", "abc"):
+                count_attempts(*tasks, done=[1])
 
     def test_heartbeat_of_an_http_worker(self):
         with self.assertAccepted():

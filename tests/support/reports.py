@@ -3,14 +3,26 @@
 from datetime import UTC, datetime, timedelta
 
 from django_nobroker.clock import Ahead
+from django_nobroker.events import task_counters
 from django_nobroker.models import BLOCKED_TIME, Job, Minute
 from django_nobroker.reports import metrics
+from django_nobroker.values.task_counts import TaskCounts
 
 
 def minute(queue="mail", back=0, **sums):
     """Write the minute that began `back` minutes ago."""
     now = datetime.now(UTC).replace(second=0, microsecond=0)
     return Minute.objects.create(queue=queue, minute=now - timedelta(minutes=back), **sums)
+
+
+def count_attempts(*tasks, done=(), failed=0, dead=0, at=None):
+    """Count attempts for each task as a worker would. `done` has the seconds of each success."""
+    counts = TaskCounts(failed=failed, dead=dead)
+    for seconds in done:
+        counts.add_success(seconds)
+    start = (at or datetime.now(UTC)).replace(second=0, microsecond=0)
+    if error := task_counters.try_to_add("default", {(task, start): counts for task in tasks}):
+        raise error
 
 
 def scrape():

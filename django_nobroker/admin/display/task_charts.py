@@ -3,51 +3,70 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
-from typing import Any
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
 
 from django.utils import timezone
 from django.utils.formats import date_format
 from django.utils.translation import gettext as _
 
 from ...reports.figures import duration, number
-from ...reports.task_history import Interval
+from ...values.task_counts import TaskCounts
 from . import cells, charts
 from .charts import Series
 
 
-def charted(intervals: Sequence[Interval], urls: Sequence[str]) -> dict[str, Any]:
-    """Return the `charts` and the `table`, newest first. Each interval links to its URL."""
-    labels, stats = _labels(intervals), [one.stats for one in intervals]
-    names = {"done": _("done"), "dead": _("dead"), "cancelled": _("cancelled")}
-    jobs = [Series(names[state], state, [one.counts[state] for one in stats]) for state in names]
-    failed = Series(_("failed"), "failed", [one.failed_attempts for one in stats])
-    times = [
-        Series(_("median"), "run", [one.run_time(50) for one in stats]),
-        Series(_("95th percentile"), "wait", [one.run_time(95) for one in stats]),
+class Interval(NamedTuple):
+    """The attempts that ended from `start` until before `end`, and the URLs of their jobs."""
+
+    start: datetime
+    end: datetime
+    counts: TaskCounts
+    done_url: str = ""
+    failed_url: str = ""
+
+
+def charted(intervals: Sequence[Interval]) -> dict[str, Any]:
+    """Return the `charts` and the `table`, newest first."""
+    labels, counts = _labels(intervals), [one.counts for one in intervals]
+    done_urls = [one.done_url for one in intervals]
+    done = [Series(_("done"), "done", [one.done for one in counts])]
+    failed = [
+        Series(_("retried"), "failed", [one.failed - one.dead for one in counts]),
+        Series(_("dead"), "dead", [one.dead for one in counts]),
     ]
-    table = []
-    for at, label in enumerate(labels):
-        figures = [number(one.values[at] or 0) for one in (*jobs, failed)]
-        figures += [duration(one.values[at]) for one in times]
-        table.append((cells.link(urls[at], label), figures))
+    times = [
+        Series(_("median"), "run", [one.run_time(50) for one in counts]),
+        Series(_("95th percentile"), "wait", [one.run_time(95) for one in counts]),
+    ]
     return {
         "charts": [
-            charts.bars(_("Finished jobs"), labels, jobs, urls),
-            charts.bars(_("Failed attempts"), labels, [failed], urls),
-            charts.steps(_("Run time"), labels, times, urls),
+            charts.bars(_("Jobs done"), labels, done, done_urls),
+            charts.bars(
+                _("Failed attempts"), labels, failed, [one.failed_url for one in intervals]
+            ),
+            charts.steps(_("Run time"), labels, times, done_urls),
         ],
-        "table": table[::-1],
+        "table": [*zip(labels, map(_cells, intervals), strict=True)][::-1],
     }
+
+
+def _cells(interval: Interval) -> list[str]:
+    counts = interval.counts
+    return [
+        cells.link(interval.done_url, number(counts.done)),
+        cells.link(interval.failed_url, number(counts.failed)),
+        number(counts.dead),
+        duration(counts.run_time(50)),
+        duration(counts.run_time(95)),
+    ]
 
 
 def _labels(intervals: Sequence[Interval]) -> list[str]:
     """Return the start times, with the day or the zone if that is needed to tell them apart."""
     starts = [timezone.localtime(one.start) for one in intervals]
     span = intervals[-1].end - intervals[0].start
-    if span > timedelta(days=35):
-        return [date_format(start, "Y-m-d") for start in starts]
-    form = "M\N{NO-BREAK SPACE}j H:i" if span > timedelta(hours=23) else "H:i"
+    form = "M\N{NO-BREAK SPACE}j H:i" if span > timedelta(days=1) else "H:i"
     if len({start.utcoffset() for start in starts}) > 1:
         return [f"{date_format(start, form)} {start.tzname()}" for start in starts]
     return [date_format(start, form) for start in starts]
