@@ -40,6 +40,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import sql
 from ...clock import monotonic
@@ -280,3 +281,26 @@ def close_all_kept() -> None:
     """Close the connections that this process keeps for its jobs."""
     for shortage in all_shortages():
         shortage.close_kept()
+
+
+def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> None:
+    """Log how many sessions a worker needs, where there may be too few."""
+    needed, size = sql.needed_sessions(concurrency), sql.pool_size(connection)
+    if size is not None and size < needed:
+        logger.warning(
+            "This worker's handlers use up to %s connections, but the pool for the database %r "
+            'allows %s, so jobs may be delayed. Set the pool\'s "max_size" option to %s.',
+            needed,
+            connection.alias,
+            size,
+            needed,
+        )
+    with suppress(Error):
+        # Only if already connected: this hint must not delay start-up.
+        if connection.connection is not None and sql.has_pooler(connection):
+            logger.info(
+                "The database %r is behind a pooler. In session mode, allow %s connections for "
+                "this worker to avoid delaying jobs.",
+                connection.alias,
+                needed + sql.OWN,
+            )
