@@ -84,7 +84,10 @@ class WorkerAdmin(BaseAdmin):
         """Return the heartbeat's age and, for a dead worker, what happens to its jobs."""
         heartbeat_age = figures.duration(round(stats.silence(worker, worker.now)))
         if not stats.is_gone(worker, worker.now):
-            return _("Last heartbeat %(time)s ago") % {"time": heartbeat_age}
+            heard = _("Last heartbeat %(time)s ago") % {"time": heartbeat_age}
+            if worker.is_stopping:
+                return format_html("<strong>{}</strong> {}", _("Stopping."), heard)
+            return heard
         return format_html(
             '<strong class="nobroker-gone">{}</strong> {} {}',
             _("Offline."),

@@ -104,6 +104,8 @@ class WorkerProcess(PinnedModel):
     SHORT = " (short of connections)"
     STARVED = " (waiting for connections)"
     EXHAUSTED = " (out of connections)"
+    # Only for people. It precedes the others, which workers look for at the end.
+    STOPPING = " (stopping)"
 
     # As in the `leased_by` of its jobs.
     identity = KeyField(max_length=KEY_LENGTH, primary_key=True)
@@ -147,6 +149,11 @@ class WorkerProcess(PinnedModel):
     def served(self) -> QueueFilter:
         """The queues that it serves."""
         return QueueFilter.parse(self.queues)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether it is only finishing its running jobs, and starts no more."""
+        return self.STOPPING in str(self.versions)
 
     @property
     def is_http(self) -> bool:

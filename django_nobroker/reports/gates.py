@@ -11,10 +11,11 @@ from typing import Any
 from django.db import connections
 from django.db.models import Case, Count, Exists, Max, Min, OuterRef, Q, When
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext_lazy, ngettext
 
 from .. import sql
 from ..clock import Ahead, Now
+from ..indexes import WrittenOut
 from ..models import (
     BLOCKED_AND_DUE,
     BLOCKED_OFFSET,
@@ -53,6 +54,8 @@ CLOSING = (Ticket.State.DEAD, Ticket.State.HOLDING, Ticket.State.PENDING)
 # A sentence names up to this many jobs, and a query reads up to this many tickets.
 MOST_NAMED = 5
 MOST_CHECKED = 500
+# Up to N jobs in a line are counted.
+MOST_COUNTED = 1000
 
 
 @dataclass
@@ -232,13 +235,16 @@ def capacity_text(count: int | None, period: float | None) -> str:
 def rule(ticket: Ticket) -> str:
     """Return the key of a ticket, with the limit or rate that applies to it."""
     name = Gate(ticket.gate).key
-    if not ticket.is_slot:
-        return name
+    return f"{name} ({capacity_text(*_capacity(ticket))})" if ticket.is_slot else name
+
+
+def _capacity(ticket: Ticket) -> tuple[int, float]:
+    """Return the count and the period that apply to the ticket of a limit or a rate."""
     key = KeyControl.objects.using(ticket._state.db).filter(pk=ticket.gate).first()
     count, period = ticket.slots, ticket.period
     if key is not None and key.count and key.newest_job >= ticket.job:
         count, period = key.count, key.period or 0.0
-    return f"{name} ({capacity_text((key and key.override) or count, period)})"
+    return (key and key.override) or count, period
 
 
 def why_blocked(job: Job, now: datetime) -> str:
@@ -256,14 +262,35 @@ def why_blocked(job: Job, now: datetime) -> str:
             return _("Waiting behind other jobs for %s.") % ", ".join(map(rule, slots))
     elif ticket is not None:
         if holders := dict(jobs_at(alias, ticket.gate, _closing(ticket), MOST_NAMED + 1)):
-            return _behind(ticket, holders)
+            return f"{_behind(ticket, holders)} {_place_in_line(ticket)}".rstrip()
         reserved = Ticket.objects.using(alias).filter(
             gate=ticket.gate, state=Ticket.State.HOLDING, check_at__gt=now
         )
         if slot := reserved.order_by("check_at").first():
-            values = {"key": rule(ticket), "when": Moment(slot.check_at, now).away}
-            return _("Waiting for %(key)s. The next slot is free %(when)s.") % values
+            next_slot = _("The next slot is free %s.") % Moment(slot.check_at, now).away
+            return f"{_('Waiting for %s.') % rule(ticket)} {_place_in_line(ticket) or next_slot}"
     return "" if job.due_at > now else _("Waiting for a worker to admit it.")
+
+
+def _place_in_line(ticket: Ticket) -> str:
+    """Return how many jobs are ahead at a limit or a rate, or "" if none is."""
+    if not ticket.is_slot:
+        return ""
+    alias = ticket._state.db or ""
+    line = Ticket.objects.using(alias).filter(
+        WrittenOut("state", (Ticket.State.WAITING,)), gate=ticket.gate
+    )
+    with sql.dialect(connections[alias]).following_indexes(connections[alias]):
+        ordered = line.order_by("rank", "reached_at", "job")
+        ids = list(ordered.values_list("job", flat=True)[:MOST_COUNTED])
+    if not (ahead := ids.index(ticket.job) if ticket.job in ids else len(ids)):
+        return ""
+    text = ngettext("%s job is ahead of this one.", "%s jobs are ahead of this one.", ahead)
+    text %= figures.number(ahead, or_more=ahead == MOST_COUNTED)
+    count, period = _capacity(ticket)
+    if seconds := ahead // count * period:
+        text += " " + _("At this rate, that takes at least %s.") % figures.duration(seconds)
+    return text
 
 
 def _paused(key: KeyControl, now: datetime) -> str:
@@ -306,6 +333,16 @@ def dead_blockers(alias: str, most: int = 100, *, gate: str = "") -> list[int]:
     awaited = dead.filter(HasWaiter(ignoring=Kind.AFTER_ENDED))
     with sql.dialect(connections[alias]).following_indexes(connections[alias]):
         return sorted(set(awaited.values_list("job", flat=True)[:most]))
+
+
+def count_behind_dead(alias: str, ids: Collection[int]) -> int:
+    """Return how many jobs wait directly for these dead ones, up to MOST_COUNTED."""
+    tickets = Ticket.objects.using(alias)
+    dead = tickets.filter(job__in=ids, state=Ticket.State.DEAD).values_list("gate", flat=True)
+    with sql.dialect(connections[alias]).following_indexes(connections[alias]):
+        line = tickets.filter(gate__in=list(dead[:MOST_COUNTED]), state=Ticket.State.WAITING)
+        waiters = line.exclude(kind=Kind.AFTER_ENDED).order_by("gate", "state", "job")
+        return len(waiters.values_list("job")[:MOST_COUNTED])
 
 
 def is_admission_overdue(alias: str, grace: float = 0.0) -> bool:

@@ -1,6 +1,7 @@
-"""Finds running jobs that show no progress while blocked jobs wait for them.
+"""Finds running jobs that show no progress.
 
-Blocked jobs are not due, so their queue does not count as stalled however long they wait.
+Their queue doesn't count as stalled while other slots are working, or if the jobs that wait for
+them are blocked.
 """
 
 from __future__ import annotations
@@ -8,13 +9,19 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db.models import Max
+from django.db.models import Max, Q
 
+from .. import tasks
 from ..clock import Now
 from ..conf import current
+from ..exceptions import NobrokerError
 from ..indexes import WrittenOut
+from ..integrations import adapters
 from ..models import Job, QueueControl, State, Ticket
 from ..models.conditions import HasWaiter
+from ..models.membership import Among
+from ..policies import policy_of
+from .presence import Presence
 from .stalls import SIGNS_OF_LIFE
 
 # Up to this many gates are checked, and up to this many holders and waiters of each.
@@ -33,7 +40,7 @@ class Hangs(NamedTuple):
 
 def find(alias: str) -> Hangs:
     """Return the hung jobs that others wait for."""
-    silent = _silent(alias)
+    silent = _silent(alias, Q(gated=True))
     tickets = Ticket.objects.using(alias)
     closing = tickets.filter(state__in=[Ticket.State.HOLDING, Ticket.State.PENDING])
     closing = closing.exclude(kind=Ticket.Kind.RATE)
@@ -53,9 +60,33 @@ def find(alias: str) -> Hangs:
     return Hangs(sorted(holders), sorted(parents))
 
 
-def _silent(alias: str) -> dict[int, datetime]:
-    """Return the gated jobs without progress for MAX_WAIT, each with the start of that period."""
-    jobs: Any = Job.objects.using(alias).filter(WrittenOut("state", (State.LEASED,)), gated=True)
+def without_time_limit(presence: Presence) -> list[Job]:
+    """Return the running jobs that have shown no progress for MAX_WAIT, and that nothing ends."""
+    # The lease of an atomic job isn't renewed while its row is locked.
+    is_held = Q(lease_expires_at__gt=Now()) | Q(leased_by__in=presence.identities)
+    jobs = Job.objects.using(presence.alias).filter(Among(_silent(presence.alias, is_held)))
+    found = jobs.only("queue", "task", "backend", "metadata_text")
+    return [job for job in found if not _time_limit(job)]
+
+
+def _time_limit(job: Job) -> float | None:
+    """Return the time limit of a job, as far as this process can find it."""
+    options = current().options(job.queue)
+    try:
+        if limit := job.timeout or options.timeout:
+            return limit
+        if not job.task:
+            return options.handler_policy().timeout
+        if adapter := adapters.find(job.task, job.backend):
+            return adapter.handler(job)[1].timeout
+        return policy_of(tasks.find(job.task).func).timeout
+    except NobrokerError:
+        return None
+
+
+def _silent(alias: str, condition: Q) -> dict[int, datetime]:
+    """Return the jobs without progress for MAX_WAIT, each with the start of that period."""
+    jobs: Any = Job.objects.using(alias).filter(WrittenOut("state", (State.LEASED,)), condition)
     rows = jobs.values_list("pk", "queue").annotate(*map(Max, SIGNS_OF_LIFE), now=Max(Now()))
     found = {}
     for pk, queue, *times, now in rows.order_by("leased_at__max")[:MOST_JOBS]:

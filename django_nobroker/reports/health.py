@@ -13,6 +13,7 @@ from typing import Any
 from django.db import Error, connections
 from django.utils.connection import ConnectionDoesNotExist
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from .. import conf, sql
 from ..clock import Now
@@ -21,7 +22,7 @@ from ..integrations import adapters
 from ..models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
 from ..sql import formats
 from ..tasks.databases import job_databases
-from . import gates, hangs, schedules, stalls, stats
+from . import figures, gates, hangs, schedules, stalls, stats
 from .presence import Presence
 
 # A message names at most this many queues.
@@ -40,6 +41,7 @@ class WorkerHealth:
     heartbeat_seconds: float
     # Whether it counts as up; see `stats.is_gone`.
     up: bool
+    stopping: bool = False
 
 
 @dataclass(slots=True)
@@ -108,6 +110,7 @@ def check(alias: str) -> Health:
             _check_cache(health)
             _check_workers(health)
             _check_queues(health, presence)
+            _check_long_runs(health, presence)
             _check_failures(health)
             _check_schedules(health, presence)
             _check_periodic_setting(health, presence)
@@ -150,6 +153,8 @@ def of_queues(
         # A queue's own page lists only that queue, but its jobs may wait for any other.
         if not periodic or any(queue.runs_long for queue in queues):
             _check_hangs(health)
+    if busy := [queue.queue for queue in queues if queue.runs_long]:
+        _check_long_runs(health, presence, busy)
     if failed := [one.queue for one in queues if stalls.may_be_failing(one.hour)]:
         _check_failures(health, failed, progress)
     if periodic:
@@ -205,6 +210,7 @@ def _check_workers(health: Health) -> None:
             concurrency=worker.concurrency,
             heartbeat_seconds=round(stats.silence(worker, worker.now), 1),
             up=not stats.is_gone(worker, worker.now),
+            stopping=worker.is_stopping and not stats.is_gone(worker, worker.now),
         )
         for worker in workers
     ]
@@ -231,6 +237,11 @@ def _check_queues(health: Health, presence: Presence) -> None:
         health.oldest_due = {"queue": queue, "seconds": round(seconds, 1)}
     health.unserved = sorted(queue for queue in waiting if not presence.serves(queue))
     _report_stalls(health, presence, stalls.find(presence, waiting))
+    _report(
+        health.warnings,
+        [queue for _seconds, queue in due if presence.all_are_stopping(queue)],
+        _("Every worker of %s is stopping, so due jobs wait until another one starts."),
+    )
     if blocked := {queue for queue, jobs in waiting.items() if jobs.blocked}:
         paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
         _check_gates(health, presence, blocked.difference(paused))
@@ -260,21 +271,44 @@ def _check_gates(health: Health, presence: Presence, blocked: Collection[str]) -
 
 def _check_blockers(health: Health) -> None:
     health.blocking = gates.dead_blockers(health.database)
-    _report(
-        health.problems,
-        job_names(health.blocking),
-        _("Blocked jobs are waiting for %s, which died. Retry or skip each dead job."),
+    if not health.blocking:
+        return
+    count = gates.count_behind_dead(health.database, health.blocking)
+    message = ngettext(
+        "{count} blocked job is waiting for %s, which died. Retry or skip each dead job.",
+        "{count} blocked jobs are waiting for %s, which died. Retry or skip each dead job.",
+        count,
     )
+    shown = figures.number(count, or_more=count == gates.MOST_COUNTED)
+    _report(health.problems, job_names(health.blocking), message.format(count=shown))
 
 
 def _check_hangs(health: Health) -> None:
     health.hung, parents = hangs.find(health.database)
     message = _(
-        "Blocked jobs are waiting for %s, which made no progress within MAX_WAIT. Cancel a job "
+        "Other jobs are waiting for %s, which made no progress within MAX_WAIT. Cancel a job "
         "that hangs, and give it a time limit. Let a long job report progress, or raise MAX_WAIT."
     )
     _report(health.problems, job_names(health.hung), message)
     _report(health.warnings, job_names(set(parents).difference(health.hung)), message)
+
+
+def _check_long_runs(
+    health: Health, presence: Presence, queues: Collection[str] | None = None
+) -> None:
+    found = hangs.without_time_limit(presence)
+    _report(
+        health.warnings,
+        [
+            _("job %(id)s in %(queue)s") % {"id": job.pk, "queue": job.queue}
+            for job in found
+            if job.pk not in health.hung and (queues is None or job.queue in queues)
+        ],
+        _(
+            "Running for longer than MAX_WAIT without progress: %s. Terminate a job that hangs. "
+            "Give a long job a time limit, or let it report progress."
+        ),
+    )
 
 
 def _check_failures(

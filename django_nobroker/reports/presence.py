@@ -18,6 +18,7 @@ from ..clock import Now
 from ..conf import current
 from ..indexes import WrittenOut
 from ..models import HEARTBEAT_EVERY, Job, State, WorkerProcess
+from ..values.queue_filter import QueueFilter
 
 
 @dataclass
@@ -29,7 +30,7 @@ class Presence:
     @cached_property
     def _up(self) -> list[WorkerProcess]:
         workers = WorkerProcess.objects.using(self.alias).up()
-        return list(workers.only("queues", "heartbeat_at").annotate(now=Now()))
+        return list(workers.only("queues", "heartbeat_at", "versions").annotate(now=Now()))
 
     @property
     def identities(self) -> list[str]:
@@ -53,9 +54,21 @@ class Presence:
         running = Job.objects.using(self.alias).filter(WrittenOut("state", (State.LEASED,)))
         return running.exists() and dialect.is_write_locked(connection)
 
+    @cached_property
+    def _filters(self) -> dict[str, QueueFilter]:
+        return {worker.queues: worker.served for worker in self._up}
+
+    def _serving(self, queue: str) -> list[WorkerProcess]:
+        texts = {text for text, served in self._filters.items() if served.serves(queue)}
+        return [worker for worker in self._up if worker.queues in texts]
+
     def count(self, queue: str) -> int:
         """Return how many workers are up that serve a queue."""
-        return sum(worker.served.serves(queue) for worker in self._up)
+        return len(self._serving(queue))
+
+    def all_are_stopping(self, queue: str) -> bool:
+        """Return whether a queue has workers, but none that will start another job."""
+        return {worker.is_stopping for worker in self._serving(queue)} == {True}
 
     def serves(self, queue: str) -> bool:
         """Return whether a worker may be running that serves a queue."""

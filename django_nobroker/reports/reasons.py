@@ -40,6 +40,7 @@ class WaitReason(Enum):
     MESSAGE = auto()
     PAUSED = auto()
     NO_WORKER = auto()
+    STOPPING = auto()
     NO_TASKS = auto()
     NO_HANDLER = auto()
     TAKES_TURNS = auto()
@@ -75,12 +76,6 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
     if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
         found.append(Wait(WaitReason.TAKES_TURNS) if _takes_turns(job) else _turn(job))
     return found
-
-
-def is_served(job: Job) -> bool:
-    """Return whether a worker that is up serves the queue of a job."""
-    served = WorkerProcess.objects.using(job._state.db).up().served()
-    return any(one.serves(job.queue) for one in served)
 
 
 def runs_long(job: Job, now: datetime) -> bool:
@@ -146,9 +141,11 @@ def _pause(job: Job) -> list[Wait]:
 
 def _lacking(job: Job) -> list[Wait]:
     """Return what a job lacks to run at all: a worker, Django's tasks or a handler."""
-    found = []
-    if not is_served(job):
+    found, presence = [], Presence(job._state.db or "")
+    if not presence.count(job.queue):
         found.append(Wait(WaitReason.NO_WORKER))
+    elif presence.all_are_stopping(job.queue):
+        found.append(Wait(WaitReason.STOPPING))
     if job.task and not tasks.can_run():
         found.append(Wait(WaitReason.NO_TASKS))
     elif not job.task and conf.current().lacks_handler(job.queue):
@@ -173,6 +170,7 @@ MESSAGES = {
     WaitReason.MESSAGE: _("Waiting for the message “%(name)s”, with no timeout."),
     WaitReason.PAUSED: _("Queue %(queue)s was paused on %(when)s."),
     WaitReason.NO_WORKER: _("No running worker serves queue %(queue)s."),
+    WaitReason.STOPPING: _("Every worker of queue %(queue)s is stopping, and starts no more jobs."),
     WaitReason.NO_TASKS: _("Tasks require Django 6.0 or later, or django-tasks 0.12 or later."),
     WaitReason.NO_HANDLER: _(
         "Queue %(queue)s has no HANDLER setting. Only a worker started with an explicit handler "

@@ -26,6 +26,7 @@ from ..models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerPr
 from ..values.arguments import QUEUE_NAME
 from . import activity
 from .activity import Activity
+from .presence import Presence
 
 # Up to this many waiting jobs are counted in each lane.
 MOST = 100_000
@@ -42,6 +43,7 @@ WORKER = (
     "started_at",
     "heard_at",
     "versions",
+    "stopping",
 )
 
 UNKNOWN_QUEUE = (
@@ -67,6 +69,7 @@ class QueueWaitReason(TextChoices):
 
     PAUSED = "paused", _("The queue is paused.")
     UNSERVED = "no worker serves it", _("No running worker serves this queue.")
+    STOPPING = "its workers are stopping", _("Every worker of this queue is stopping.")
     UNHANDLED = (
         "no HANDLER in settings",
         _("This queue has no HANDLER setting, so it needs a worker with an explicit handler."),
@@ -150,7 +153,7 @@ def hindrances(
     alias: str, waiting: dict[str, Waiting], paused: Collection[str]
 ) -> dict[str, list[QueueWaitReason]]:
     """Return what keeps the ready jobs of each queue from running, if anything."""
-    served = WorkerProcess.objects.using(alias).up().served()
+    presence = Presence(alias)
     found = {}
     for queue, jobs in waiting.items():
         is_handled = not current().lacks_handler(queue)
@@ -158,7 +161,8 @@ def hindrances(
             hindrance
             for hindrance, is_so in (
                 (QueueWaitReason.PAUSED, queue in paused),
-                (QueueWaitReason.UNSERVED, not any(one.serves(queue) for one in served)),
+                (QueueWaitReason.UNSERVED, not presence.count(queue)),
+                (QueueWaitReason.STOPPING, presence.all_are_stopping(queue)),
                 (QueueWaitReason.UNHANDLED, jobs.needs_handler and not is_handled),
             )
             if is_so
@@ -261,6 +265,7 @@ def workers(alias: str) -> list[dict[str, Any]]:
             "started_at": worker.started_at,
             "heard_at": worker.heartbeat_at,
             "versions": worker.versions,
+            "stopping": worker.is_stopping and not is_gone(worker, worker.now),
         }
         for worker in known
     ]

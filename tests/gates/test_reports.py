@@ -1,6 +1,7 @@
 """What people and monitoring see of gates."""
 
 import json
+from unittest import mock
 
 from django.contrib.auth.models import User
 from django.test import TestCase, override_settings
@@ -59,6 +60,28 @@ class PageTests(GatesMixin, TestCase):
         self.assert_shows(waiter, "The next slot is free in")
         self.assert_shows(failing, "Attempt 1 of 21 failed.")
         self.assertContains(self.get("job_failing"), "TimeoutError")
+
+    def test_page_says_how_many_jobs_are_ahead_at_a_rate(self):
+        *_, last = self.queue.enqueue_many("abcdefgh", rate=Rate(2, per=HOUR))
+        expected = "5 jobs are ahead of this one. At this rate, that takes at least 2 h 0 min."
+        running = self.queue.lease(2)
+        self.assert_shows(last, expected)
+        for job in running:
+            self.queue.ack(job)
+        admit()
+        self.assert_shows(last, expected)
+        self.assertNotIn("next slot", command("show", last.id))
+        with mock.patch("django_nobroker.reports.gates.MOST_COUNTED", 3):
+            self.assert_shows(last, "3+ jobs are ahead")
+
+    def test_health_counts_only_the_jobs_that_wait_for_a_dead_one(self):
+        parent = self.queue.enqueue("a", max_attempts=1)
+        self.queue.enqueue("b", after=parent)
+        self.queue.nack(*self.lease("a"))
+        self.queue.enqueue_many("cde", limit=Limit(1))
+        admit()
+        problems = " ".join(health.check("default").problems)
+        self.assertIn(f"1 blocked job is waiting for job {parent.id}, which died.", problems)
 
     def test_job_is_blocked_only_once_it_is_due(self):
         rate = Rate(1, per=9 * HOUR)

@@ -5,7 +5,6 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.models import WorkerProcess
-from django_nobroker.reports import reasons
 from django_nobroker.reports.presence import Presence
 from django_nobroker.worker.renewal import visibility_timeouts
 from tests.support.rows import HOUR, alter, expire
@@ -53,7 +52,7 @@ class PatternTests(Quiet, TestCase):
         def report(job):
             seen.append(WorkerProcess.objects.get().queues)
             seen.append([Presence("default").serves(name) for name in QUEUES])
-            seen.append([reasons.is_served(one) for one in self.jobs])
+            seen.append([Presence("default").count(one.queue) > 0 for one in self.jobs])
 
         work(report, **OPTIONS)
         self.assertEqual(seen, ["org-*, !*-test", [True, False, False], [True, False, False]])

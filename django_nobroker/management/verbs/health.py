@@ -71,7 +71,7 @@ def lines(known: dict[str, Any]) -> Iterator[str]:
 def worker_line(worker: dict[str, Any]) -> str:
     """Describe a worker in one line."""
     name = f" ({worker['name']})" if worker["name"] else ""
-    state = "online" if worker["up"] else "offline"
+    state = "stopping" if worker["stopping"] else "online" if worker["up"] else "offline"
     return (
         f"Worker: {worker['identity']}{name} is {state} (queues: {worker['queues'] or 'none'}), "
         f"{worker['running']} of {worker['concurrency']} slots in use, "

@@ -25,4 +25,6 @@ class Command(Verb):
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
     state = {"up": "online", "gone": "offline"}.get(row["state"], row["state"])
+    if row["stopping"]:
+        state = "stopping"
     return {"state": state, "jobs": row["holds"], "heartbeat": row["heard_at"]}
