@@ -11,16 +11,30 @@ from .session_values import asked
 OWN = 5
 # psycopg_pool's own default.
 POOL_SIZE = 4
-# Errors from pools and poolers that keep clients waiting for a session.
-EXHAUSTED = ("couldn't get a connection after", "requests waiting", "query_wait_timeout")
-# Errors from servers and poolers that refuse a connection at once.
+
+# Parts of error messages, in lower case. List each product in docs/reference/database.md too.
+# These come from servers and poolers that refuse a connection at once.
 REFUSED = (
-    "no more connections allowed",
-    "too many clients",
-    "too many connections",
-    "connection slots are reserved",
-    "max_user_connections",
+    "too many clients",  # PostgreSQL: max_connections
+    "connection slots are reserved",  # PostgreSQL: only the reserved connections are left
+    "too many connections",  # PostgreSQL: CONNECTION LIMIT. MySQL: max_connections
+    "max_user_connections",  # MySQL: the setting, or the limit of one account
+    "no more connections allowed",  # PgBouncer: max_client_conn
+    "client connections exceeded",  # PgBouncer: the limit of one database or user
+    "max clients reached",  # Supavisor: the pool's size, in session mode
+    "max client connections reached",  # Supavisor: the limit on clients
+    "client connections to the proxy exceeded",  # RDS Proxy's troubleshooting guide
+    "rate of connection to proxy exceeded",  # RDS Proxy's troubleshooting guide
 )
+# These come from pools and poolers that keep clients waiting for a session.
+EXHAUSTED = (
+    "couldn't get a connection after",  # psycopg_pool: timeout
+    "requests waiting",  # psycopg_pool: max_waiting
+    "query_wait_timeout",  # PgBouncer
+    "timed-out waiting to acquire database connection",  # RDS Proxy's troubleshooting guide
+)
+# MySQL's ER_CON_COUNT_ERROR and ER_TOO_MANY_USER_CONNECTIONS, whose texts may be translated.
+REFUSED_CODES = (1040, 1203)
 
 
 def needed_sessions(concurrency: int) -> int:
@@ -55,12 +69,18 @@ def has_pooler(connection: BaseDatabaseWrapper) -> bool:
 
 def is_crowded(error: BaseException | None) -> bool:
     """Return whether an error says that too many sessions are in use."""
-    return _says(error, EXHAUSTED + REFUSED)
+    return is_refusal(error) or _says(error, EXHAUSTED)
 
 
 def is_refusal(error: BaseException | None) -> bool:
     """Return whether a connection was refused because a limit on connections is reached."""
-    return _says(error, REFUSED)
+    return _says(error, REFUSED) or _mysql_code(error) in REFUSED_CODES
+
+
+def _mysql_code(error: BaseException | None) -> object:
+    if error is None or not issubclass(type(error), Error):
+        return None
+    return next(iter(error.args), None)
 
 
 def _says(error: BaseException | None, texts: tuple[str, ...]) -> bool:

@@ -7,7 +7,7 @@ from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, connections
-from django.test import TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.sql import checks, poolers
@@ -125,6 +125,53 @@ class CrowdedTests(Quiet, TransactionTestCase):
             self.assertTrue(poolers.is_crowded(OperationalError(text)), text)
         for error in (None, ValueError("too many clients"), OperationalError("gone away")):
             self.assertFalse(poolers.is_crowded(error), error)
+
+
+class WordingTests(SimpleTestCase):
+    def assert_kind(self, messages, *, is_refusal, is_crowded):
+        for args in messages:
+            error = OperationalError(*args) if isinstance(args, tuple) else OperationalError(args)
+            with self.subTest(args):
+                self.assertEqual(sql.is_refusal(error), is_refusal)
+                self.assertEqual(sql.is_crowded(error), is_crowded)
+
+    def test_refusals_of_servers_and_poolers(self):
+        messages = [
+            "FATAL:  sorry, too many clients already",
+            "FATAL:  remaining connection slots are reserved for roles with the SUPERUSER",
+            'FATAL:  too many connections for role "site"',
+            (1226, "User 'site' has exceeded the 'max_user_connections' resource"),
+            (1040, "Zu viele Verbindungen"),
+            (1203, "Benutzer 'site' hat zu viele aktive Verbindungen"),
+            "FATAL:  no more connections allowed (max_client_conn)",
+            "FATAL:  client connections exceeded (max_db_client_connections)",
+            "FATAL:  (EMAXCONNSESSION) max clients reached in session mode",
+            "FATAL:  (EMAXCONN) max client connections reached, limit: 200",
+            "FATAL:  The maximum number of client connections to the proxy exceeded 100.",
+            "FATAL:  Rate of connection to proxy exceeded 200.",
+        ]
+        self.assert_kind(messages, is_refusal=True, is_crowded=True)
+
+    def test_timeouts_of_pools_and_poolers(self):
+        messages = [
+            "couldn't get a connection after 30.00 sec",
+            "the pool 'pool-1' has already 5 requests waiting",
+            "query_wait_timeout",
+            (9501, "Timed-out waiting to acquire database connection"),
+        ]
+        self.assert_kind(messages, is_refusal=False, is_crowded=True)
+
+    def test_other_errors_are_no_shortage(self):
+        messages = [
+            'FATAL:  password authentication failed for user "site"',
+            'FATAL:  database "shop1040" does not exist',
+            (1045, "Access denied for user 'site'@'localhost' (using password: YES)"),
+            (1049, "Unknown database 'shop'"),
+            (1226, "User 'site' has exceeded the 'max_questions' resource"),
+            (),
+        ]
+        self.assert_kind(messages, is_refusal=False, is_crowded=False)
+        self.assertFalse(sql.is_refusal(OSError(1040, "Not from a database")))
 
 
 def unsilenced():
