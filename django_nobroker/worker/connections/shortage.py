@@ -101,6 +101,8 @@ class Shortage:
         # wait anew for each of its pending signals.
         self._stalled_since = -math.inf
         self._has_given_up = False
+        # Whether a worker of this process claims its jobs from this database.
+        self._stores_jobs = False
 
     @property
     def is_active(self) -> bool:
@@ -156,6 +158,7 @@ class Shortage:
 
     def note_worker_connected(self) -> None:
         """Let jobs connect again."""
+        self._stores_jobs = True
         self._worker_first_until, self._worker_lost_at = -math.inf, math.inf
 
     def give_way_if_needed(self) -> bool:
@@ -229,6 +232,9 @@ class Shortage:
         return True
 
     def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
+        if self.is_exhausted and not any(one._stores_jobs for one in shortages_like(self.alias)):
+            # Leave the slot to jobs that don't need this database.
+            return False
         if self.is_starved and (waiter.is_stopping() or waiter.holds_scarce()):
             return False
         return monotonic() < max(arrived, self._stalled_since) + LONGEST_WAIT
