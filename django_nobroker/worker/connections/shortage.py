@@ -12,7 +12,7 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
                       and a listener, the shared
     listener          its own, always            none                 leaves the worker to poll
     a sync job's      until idle for a minute;   until the job ends   waits in line, then raises
-    thread            with one slot, always
+    thread            the last one, always
     an async job      until the job ends         the same             the same
     signal receivers  until idle for a second    for one job's        the same
                                                  signals
