@@ -1,6 +1,8 @@
 """`worker_started` and `worker_stopped` for a worker inside another program."""
 
 import sys
+from signal import SIG_IGN, SIGTERM, getsignal
+from signal import signal as set_handler
 from unittest import mock
 
 from django.db import connections, transaction
@@ -52,6 +54,26 @@ class LifecycleTests(TransactionTestCase):
         self.connect(worker_started, lambda **kwargs: sys.exit(1))
         with self.assertRaises(SystemExit):
             work(do_nothing)
+
+    def handlers_in_jobs(self, handler, **options):
+        """Install a SIGTERM handler where Celery's start-up can; return those that two jobs see."""
+        seen = []
+        one = worker(lambda job: seen.append(getsignal(SIGTERM)), handle_signals=True, **options)
+        one.on_start = lambda: set_handler(SIGTERM, handler)
+        Queue().enqueue_many(range(2))
+        one.run()
+        return seen
+
+    def test_project_keeps_its_sigterm_handler_whatever_a_receiver_installs(self):
+        own, before = mock.Mock(), getsignal(SIGTERM)
+        self.connect(worker_started, lambda **kwargs: set_handler(SIGTERM, mock.Mock()))
+        for concurrency in (1, 2):
+            with self.subTest(concurrency=concurrency):
+                self.assertEqual(self.handlers_in_jobs(own, concurrency=concurrency), [own, own])
+                self.assertIs(getsignal(SIGTERM), before)
+
+    def test_sigterm_that_is_ignored_during_start_up_is_handled_again(self):
+        self.assertEqual([callable(one) for one in self.handlers_in_jobs(SIG_IGN)], [True, True])
 
     def test_transaction_that_a_receiver_leaves_open_affects_nothing(self):
         def receive(**kwargs):
