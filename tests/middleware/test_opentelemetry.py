@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from django_nobroker import Queue, Retry, Snooze, policy
 from django_nobroker.integrations import telemetry
 from django_nobroker.worker.claiming.claimer import Claimer
+from django_nobroker.worker.connections import managed
 from tests.support.alerts import SECRET, leaking_handler
 from tests.support.rows import HOUR, expire, insert
 from tests.support.work import fresh, run, work, worker
@@ -164,6 +165,21 @@ class TracingTests(TransactionTestCase):
         with mock.patch.object(Claimer, "claim", claim):
             work(handle, ["mail"])
         self.assertEqual(set(found), {False})
+
+    def test_ping_between_jobs_creates_no_trace(self):
+        def query(job):
+            fresh(job)
+            found.append(("job", is_instrumentation_enabled()))
+
+        def ping(connection):
+            found.append(("ping", is_instrumentation_enabled()))
+            return True
+
+        found = []
+        Queue("mail").enqueue_many(range(2))
+        with mock.patch.multiple(managed, PING_AFTER=-1, ping=ping):
+            work(query, ["mail"])
+        self.assertEqual(found, [("job", True), ("ping", False), ("job", True)])
 
     def test_without_a_provider_nothing_is_written_or_read(self):
         self.provider = trace.ProxyTracerProvider()
