@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy
 from ..models import DeadLetter, State
 from ..reports.states import stored_as
 from .changelist import actions
-from .changelist.exporting import export
+from .changelist.exporting import export, export_csv
 from .changelist.filters import RELATED, Before, ByCause, ByDay, ByError, ByQueue, ByTask, Since
 from .changelist.groups import dead_view
 from .changelist.lists import JobListAdmin
@@ -30,7 +30,7 @@ class DeadLetterAdmin(JobListAdmin):
     list_display = ("job", "error", "work", "tries", "died")
     list_filter = (ByDay, Since, Before, ByQueue, ByTask, ByError, ByCause, *RELATED)
     ordering = ("-finished_at", "-id")
-    actions = (actions.retry, actions.skip, actions.discard, export)
+    actions = (actions.retry, actions.skip, actions.discard, export, export_csv)
     counts_all = True
 
     def get_queryset(self, request: HttpRequest) -> Any:

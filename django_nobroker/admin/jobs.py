@@ -18,7 +18,7 @@ from ..values.keys import whole_number_in
 from . import gates
 from .action_log import log_view
 from .changelist import actions
-from .changelist.exporting import export
+from .changelist.exporting import export, export_csv
 from .changelist.filters import (
     RELATED,
     Before,
@@ -56,6 +56,7 @@ class JobAdmin(JobListAdmin, JobPage):
         actions.terminate,
         actions.discard,
         export,
+        export_csv,
     )
 
     def get_urls(self) -> list[URLPattern]:

@@ -1,6 +1,6 @@
 """The search of the admin and the commands, in three parts of increasing cost.
 
-`named` uses indexes, `with_stored_text` lets the database scan some jobs, and `with_shown_text`
+`named` uses indexes, `scan` lets the database read some jobs, and `with_shown_text`
 reads and masks them. Unless the user may see secrets, only the last one compares the search text
 with a payload or an error message. Otherwise a secret could be guessed letter by letter.
 """
@@ -38,14 +38,14 @@ def cleaned(text: str) -> str:
     return UNSTORABLE.sub("", text).strip()
 
 
-def named(alias: str, word: str) -> Q:
+def named(alias: str, word: str, *, with_id: bool = True) -> Q:
     """Return the condition for jobs with this ID, key or subject, each found by an index."""
     is_about = Q(subject__in=_subjects(word))
     # The ordering keeps PostgreSQL on the index.
     jobs = Job.objects.using(alias).filter(is_about).order_by("subject")
     about = list(jobs.values_list("pk", flat=True)[:MOST_FOUND])
     ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
-    if (pk := whole_number_in(word)) is not None:
+    if with_id and (pk := whole_number_in(word)) is not None:
         ids.append(pk)
     return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | is_about
 
@@ -57,14 +57,18 @@ def _subjects(word: str) -> list[str]:
     name, _, pk = word.partition(":" if ":" in word else " ")
     pk, number = pk.removeprefix("#"), word.removeprefix("#")
     labels = [model._meta.label_lower for model in apps.get_models()]
-    of_named_models = [f"{label}:{pk}" for label in labels if _is_named(label, name)]
+    of_named_models = [f"{label}:{pk}" for label in model_labels(name)]
     return [word, *of_named_models, *(f"{label}:{number}" for label in labels)]
 
 
-def with_stored_text(
-    jobs: JobQuerySet, word: str, *, with_secrets: bool = False, with_attempts: bool = False
-) -> Q:
-    """Return the condition for those jobs whose task, handler, subject or error class matches.
+def model_labels(name: str) -> list[str]:
+    """Return the labels of the models that a name such as "order" may stand for."""
+    labels = (model._meta.label_lower for model in apps.get_models())
+    return [label for label in labels if is_named(label, name)]
+
+
+def has_stored_text(word: str, *, with_secrets: bool = False, with_attempts: bool = False) -> Q:
+    """Return the condition for `scan` that a job's task, handler, subject or error class matches.
 
     `with_secrets` adds the payload and the last error, and then `with_attempts` the earlier errors.
     """
@@ -77,8 +81,13 @@ def with_stored_text(
             found |= _short("payload_text") & _contains("payload_text", form)
         if with_attempts:
             found |= has_attempt(_contains("error_class", word) | _contains("message", word))
+    return found
+
+
+def scan(jobs: JobQuerySet, condition: Q) -> Q:
+    """Test these jobs for an expensive condition, and return a cheap one for those that meet it."""
     sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
-    matches = jobs.alias(**sizes).filter(found).values_list("pk", flat=True)
+    matches = jobs.alias(**sizes).filter(condition).values_list("pk", flat=True)
     # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
     ids = list(matches[: MOST_MATCHES + 1])
     return Q(Among(ids)) if len(ids) <= MOST_MATCHES else Q(pk__in=matches.order_by())
@@ -95,26 +104,31 @@ def with_shown_text(
     """
 
     def matches(job: Any, error: LastError) -> bool:
-        arguments = "" if job.small_payload is None else error.texts.arguments
-        shown = [error.message, arguments, *error.details]
-        for earlier in attempt_errors(job, error.texts):
-            shown += [earlier.error_class, earlier.message, *earlier.details]
-        return any(text.casefold() in one.casefold() for one in shown)
+        return any(text.casefold() in one for one in shown_texts(job, error))
 
     return read_masked(alias, ids, matches, most, **options)
+
+
+def shown_texts(job: Any, error: LastError) -> list[str]:
+    """Return the arguments and errors of a job from `read_masked`, case-folded."""
+    arguments = "" if job.small_payload is None else error.texts.arguments
+    shown = [error.message, arguments, *error.details]
+    for earlier in attempt_errors(job, error.texts):
+        shown += [earlier.error_class, earlier.message, *earlier.details]
+    return [one.casefold() for one in shown]
 
 
 def first_matches(
     jobs: JobQuerySet, word: str, most: int, on_progress: Callable[[int], None]
 ) -> JobQuerySet:
     """Apply the whole masked search to these jobs, in their order, until `most` have matched."""
-    ids, is_named = list(jobs.values_list("pk", flat=True)), named(jobs.db, word)
+    ids, by_index = list(jobs.values_list("pk", flat=True)), named(jobs.db, word)
     found: set[int] = set()
     for start in range(0, len(ids), STEP):
         on_progress(start)
         chunk = ids[start : start + STEP]
         rows = Job.objects.using(jobs.db).filter(Among(chunk))
-        matches = rows.filter(is_named | with_stored_text(rows, word))
+        matches = rows.filter(by_index | scan(rows, has_stored_text(word)))
         read = with_shown_text(jobs.db, chunk, word, None, with_attempts=True)
         found.update(matches.values_list("pk", flat=True), filter(read.get, read))
         if len(found) >= most:
@@ -152,14 +166,15 @@ def _has_name(column: str, word: str) -> Q:
 def _has_handler(word: str) -> Q:
     """Match the handler that a list shows for a job without a task."""
     settings = conf.current()
-    queues = [name for name, one in settings.queues.items() if _is_named(one.handler, word)]
+    queues = [name for name, one in settings.queues.items() if is_named(one.handler, word)]
     found = Q(queue__in=queues)
-    if _is_named(settings.defaults.handler, word):
+    if is_named(settings.defaults.handler, word):
         found |= ~Q(queue__in=list(settings.queues))
     return found & Q(task="")
 
 
-def _is_named(path: str | None, word: str) -> bool:
+def is_named(path: str | None, word: str) -> bool:
+    """Return whether a word is the last whole parts of a dotted path."""
     return bool(path) and f".{path}".lower().endswith(f".{word}".lower())
 
 

@@ -9,18 +9,21 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connections
+from django.db.models import Q
 from django.db.models.functions import Lower
 from django.utils import timezone
 
 from .. import sql, tasks
 from ..conf import checked_queue_name
 from ..exceptions import JobNotFound, QueueError
-from ..models import SETTLED, Batch, BatchRecord, Job, JobQuerySet
+from ..models import SETTLED, Attempt, Batch, BatchRecord, Job, JobQuerySet
 from ..models.batches import is_batch_id
+from ..models.conditions import InIds
 from ..models.membership import Among
+from ..transitions.settle import INTERRUPTED
 from ..values.keys import checked_key, whole_number_in
 from .search import with_shown_text
-from .states import matching, stored_as
+from .states import Match, matching, stored_as
 from .summaries import crash_note, summarized
 
 # The columns in a list's JSON output.
@@ -87,6 +90,22 @@ def select(
         found = with_shown_text(alias, list(jobs.values_list("pk", flat=True)), search, None)
         jobs = jobs.filter(Among(filter(found.get, found)))
     return jobs
+
+
+def failed_between(
+    alias: str, since: datetime | None, before: datetime | None, most: int | None
+) -> Match:
+    """Return which jobs had an attempt fail in a period, by the newest `most` attempts or all."""
+    attempts: Any = Attempt.objects.using(alias)
+    bounds = {"ended_at__gte": since, "ended_at__lt": before}
+    failed = attempts.filter(**{name: time for name, time in bounds.items() if time})
+    failed = failed.exclude(error_class=INTERRUPTED)
+    if most is None:
+        return Match(Q(InIds("pk", failed.values("job"))))
+    is_cut = False
+    for pk, end in attempts.order_by("-pk").values_list("pk", "ended_at")[most : most + 1]:
+        failed, is_cut = failed.filter(pk__gt=pk), since is None or end >= since
+    return Match(Q(Among(failed.values_list("job", flat=True))), is_cut)
 
 
 def check_search(text: str) -> None:

@@ -202,7 +202,7 @@ class RunNowTests(Asking):
         due = self.queue.enqueue({})
         question = self.ask("run_now", Job.objects.all(), JOBS)
         self.assertContains(question, "Run 4 jobs now?")
-        self.assertContains(question, "<strong>emails</strong>, builtins.ConnectionError: 3<")
+        self.assertContains(question, "emails</span></td><td>ConnectionError<", count=3)
         self.assertEqual(self.queue.stats().delayed, 4)
         self.assertEqual(self.told(self.answer(question)), ["4 jobs are due now."])
         self.assertEqual(self.queue.jobs.due().count(), 5)

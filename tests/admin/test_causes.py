@@ -270,7 +270,7 @@ class SearchTests(CauseCase):
         _, unpaid = outage()
         [large] = dead(payload_text=f'"{"x" * 20_000}"', last_error="Zoë RETURNED 402")
         self.assertEqual(
-            self.listed(f"{LETTERS}?q=returned+402"), {job.pk for job in [*unpaid, large]}
+            self.listed(f"{LETTERS}?q=%22returned+402%22"), {job.pk for job in [*unpaid, large]}
         )
         self.assertEqual(self.listed(f"{JOBS}?q=ZOË"), {large.pk})
         self.assertEqual(self.listed(f"{LETTERS}?q=returned+4_2"), set())

@@ -1,10 +1,12 @@
 """Jobs as a file: complete, in order, and without what this user may not see."""
 
+import csv
+import io
 import json
 from unittest import mock
 
 from django.contrib.auth.models import User
-from django.test import TestCase
+from django.test import TestCase, override_settings
 from django.urls import reverse
 
 from django_nobroker.admin.changelist import exporting, scanning
@@ -98,3 +100,59 @@ class ExportTests(TestCase):
         with mock.patch.object(exporting, "MOST_BYTES", 10):
             found = self.exported(jobs)
         self.assertEqual((len(found["jobs"]), found["complete"]), (1, False))
+
+
+class CsvTests(TestCase):
+    def setUp(self):
+        self.client.force_login(staff("view_job"))
+
+    def download(self):
+        data = {"action": "export_csv", "_selected_action": 1, "select_across": 1, "confirmed": 1}
+        return self.client.post(URL, data)
+
+    def rows(self):
+        return list(csv.DictReader(io.StringIO(self.download().content.decode("utf-8-sig"))))
+
+    @override_settings(TIME_ZONE="Europe/Berlin")
+    def test_each_job_is_one_row(self):
+        expected = {"subject": "shop.order:7", "priority": "-5", "task": "shop.pay"}
+        payload = '{"args": [], "kwargs": {"a": 7, "b": "Zoë"}}'
+        jobs = dead(
+            2,
+            payload_text=payload,
+            last_error="a,\r\nb",
+            created_at="2026-01-31T02:00Z",
+            **expected,
+        )
+        expected |= {"arguments": 'a=7, b="Zoë"', "created_at": "2026-01-31 03:00:00", "result": ""}
+        rows = self.rows()
+        self.assertEqual([int(row["id"]) for row in rows], [jobs[1].pk, jobs[0].pk])
+        self.assertEqual({name: rows[0][name] for name in expected}, expected)
+        self.assertEqual(len(self.download().content.splitlines()), 3)
+        self.assertTrue(self.download().content.startswith(b"\xef\xbb\xbfid,"))
+
+    def test_no_cell_is_a_formula_whichever_separator_is_assumed(self):
+        for start in ("=", "+", "-", "@", " =", "\t=", "\r=", "a\n=", "a;=", 'a;"=', "a\t=", "a,="):
+            text = f"{start}SUM(1)"
+            names = ("payload_text", "last_error", "subject", "job_id", "task", "error_class")
+            dead(result=json.dumps(text), **dict.fromkeys(names, text))
+        self.assertEqual(self.rows()[-1]["error"], "'=SUM(1)")
+        for separator in ",;\t":
+            rows = csv.reader(io.StringIO(self.download().content.decode()), delimiter=separator)
+            starts = {cell.lstrip()[:1] for row in rows for cell in row}
+            self.assertEqual(starts & set("=+-@"), set())
+
+    def test_secrets_need_their_permission(self):
+        secret = "canary-canary"
+        held = json.dumps({"password": secret})
+        dead(payload_text=held, metadata_text=held, result=held, last_error=secret, subject=secret)
+        self.assertNotContains(self.download(), "canary")
+        self.client.force_login(User.objects.create_superuser("root"))
+        self.assertContains(self.download(), secret, count=5)
+
+    def test_file_and_cells_are_limited(self):
+        dead(3, last_error="x " * 20_000)
+        self.assertIn('"jobs.csv"', self.download()["Content-Disposition"])
+        with mock.patch.object(exporting, "MOST_JOBS", 2):
+            self.assertIn('"jobs-incomplete.csv"', self.download()["Content-Disposition"])
+            self.assertEqual([row["error"][16_000:] for row in self.rows()], ["…", "…"])

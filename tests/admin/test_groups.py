@@ -77,7 +77,7 @@ class GroupTests(TestCase):
             f"{listing}?{group.query}", {**asked, "_selected_action": group.newest}
         )
         self.assertContains(question, "Retry 2 jobs?")
-        self.assertContains(question, "<strong>emails</strong>, KeyError: 2<")
+        self.assertContains(question, "emails</span></td><td>KeyError<", count=2)
         self.client.force_login(staff("view_job"))
         self.assertNotContains(self.client.get(URL), "Retry all…")
 

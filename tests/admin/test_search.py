@@ -14,6 +14,7 @@ from django_nobroker import Queue
 from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Attempt, Job
 from django_nobroker.reports import search, summaries
+from django_nobroker.transitions.settle import INTERRUPTED
 from django_nobroker.values.failures import Failure
 from tests.support.admin.users import staff
 from tests.support.commands import as_json
@@ -108,7 +109,7 @@ class AttemptTests(SearchCase):
         job = ended(Failure("smtplib.Busy", "Try later"), wrapped("No route"), Failure("X", "last"))
         ended(Failure("X", "other"))
         self.assert_finds([job], "try later", "smtplib.busy", "no route")
-        self.assertContains(self.client.get(JOBS, {"q": "x"}), "the errors of all attempts")
+        self.assertContains(self.client.get(JOBS, {"q": "zz"}), "the errors of all attempts")
 
     @mock.patch.object(scanning, "MASKED", 2)
     def test_jobs_that_never_failed_do_not_use_up_the_search_of_errors(self):
@@ -161,6 +162,151 @@ class AttemptTests(SearchCase):
             self.assertEqual(as_json("list", "--search", guess), [])
         self.client.force_login(self.root)
         self.assertEqual(self.listed(q=SECRET), jobs)
+
+
+class WordTests(SearchCase):
+    def call(self, *args, task="shop.send_invoice", failures=(), **columns):
+        payload = {"args": [], "kwargs": dict(zip("ab", args, strict=False))}
+        return ended(*failures, payload=payload, task=task, **columns)
+
+    def assert_lists(self, ids, *texts):
+        for user in (self.root, self.viewer):
+            self.client.force_login(user)
+            for text in texts:
+                self.assertEqual(self.listed(q=text), ids, (user, text))
+
+    def notes(self, text):
+        jobs = self.client.get(JOBS, {"q": text}).context["cl"].result_list
+        return {job.pk: job.match_note for job in jobs}
+
+    def test_every_word_must_match_some_part_of_the_job(self):
+        job = self.call(47110000, "Ann Lee", failures=[wrapped("No route")])
+        self.call(5)
+        other = self.call(47110000, task="shop.refund")
+        self.assert_lists([job], "send_invoice 47110000", "send_invoice(47110000)", "lee ann")
+        self.assert_lists([job], 'send_invoice(47110000, "Ann Lee")', "route #47110000")
+        self.assert_lists([other, job], "#47110000")
+        self.assert_lists([], "refund lee", '""', "( , )")
+
+    def test_commands_search_only_for_the_whole_text(self):
+        job = self.call("Ann Lee", state="dead")
+        for text in ("lee ann", "send_invoice lee", f"job {job}", f"#{job}"):
+            self.assert_lists([job], text)
+            for verb in ("list", "dlq"):
+                self.assertEqual(as_json(verb, "--search", text), [])
+
+    def test_quotes_make_a_phrase_unless_they_are_left_open(self):
+        first, second = self.call("Dr Ann O'Lee"), self.call("O'Lee, Ann, Dr")
+        self.assert_lists([first], '"dr ann"', "'dr ann' o'lee", "“dr ann”")
+        self.assert_lists([second, first], '"dr ann', "'dr ann")
+
+    def test_id_matches_only_as_the_whole_text(self):
+        job = self.call()
+        mention = self.call("job", job)
+        self.assert_lists([job], f"job {job}", f"Job #{job}")
+        self.assert_lists([mention, job], f"#{job}")
+        self.assert_lists([mention], f"send_invoice {job}")
+
+    @mock.patch.multiple(scanning, LOOKED_THROUGH=2, MASKED=2)
+    def test_subject_among_words_finds_a_job_of_any_age(self):
+        job = self.call("Ann", subject="auth.user:4711")
+        self.call(task="shop.refund", subject="auth.user:4711")
+        dead(3)
+        self.assert_lists([job], "send_invoice 4711", "4711 ann", "send_invoice user 4711")
+
+    def test_part_of_a_name_is_offered_but_does_not_match(self):
+        self.call(503)
+        for text, offer in (("invoice 503", "send_invoice+503"), ("send invoice", "send_invoice")):
+            self.assert_lists([], text)
+            self.assertContains(self.client.get(JOBS, {"q": text}), f'href="?q={offer}"')
+        self.assertNotContains(self.client.get(JOBS, {"q": "send_invoice"}), "Did you mean")
+
+    def test_row_says_if_only_its_id_or_an_earlier_error_matched(self):
+        job = self.call()
+        about = self.call(subject=f"auth.user:{job}")
+        recovered = self.call(failures=[Failure("X", f"No user {job}")])
+        self.assertEqual(
+            self.notes(job),
+            {job: "Matched by its job ID", about: "", recovered: "Matched by an earlier error"},
+        )
+        self.assertEqual(set(self.notes("send_invoice").values()), {""})
+
+    def test_confirmation_shows_the_job_that_only_its_id_matched(self):
+        job = Queue().enqueue({}, subject="auth.user:other")
+        self.client.force_login(self.root)
+        data = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": job.pk}
+        for more, rows in ((2, 3), (10, 1)):
+            Queue().enqueue_many([job.pk] * more)
+            page = self.client.post(f"{JOBS}?q={job.pk}", data)
+            self.assertContains(page, "Matched by its job ID", count=1)
+            self.assertContains(page, "auth.user:other")
+            self.assertContains(page, "nobroker-call", count=rows)
+        self.assertContains(page, "<strong>default</strong>: 13<")
+
+    def test_no_word_confirms_a_guess_at_a_secret(self):
+        job = ended(
+            Failure("X", f"refused {SECRET}"), payload={"password": SECRET}, subject="auth.user:7"
+        )
+        for text in ("refused fish", "auth.user:7 fish", '"refused sword"', "'fish'"):
+            for user, found in ((self.viewer, []), (self.root, [job])):
+                self.client.force_login(user)
+                self.assertEqual(self.listed(q=text), found, text)
+
+    def test_long_text_is_searched_as_a_whole_or_refused(self):
+        words = [f"w{number}" for number in range(1000)]
+        self.assert_lists([self.call(" ".join(words))], " ".join(words[:200]))
+        for some, answer in ((words[200::-1], "must match as a whole"), (words, "is too long")):
+            with CaptureQueriesContext(connection) as queries:
+                page = self.client.get(JOBS, {"q": " ".join(some)})
+            self.assertContains(page, answer)
+            self.assertEqual(page.context["cl"].result_count, 0)
+            self.assertLess(len(queries), 30)
+
+    @mock.patch.multiple(scanning, LOOKED_THROUGH=3, MASKED=2)
+    def test_one_line_says_that_jobs_were_left_out(self):
+        job = self.call(pk=dead(5)[0].pk + 5000)
+        for user in (self.root, self.viewer):
+            self.client.force_login(user)
+            page = self.client.get(JOBS, {"q": job})
+            self.assertContains(page, "nobroker-searched", count=1)
+            self.assertNotContains(page, "nobroker-note")
+
+
+@override_settings(TIME_ZONE="UTC")
+class FailureTimeTests(SearchCase):
+    HOUR = {"failed_since": "2026-01-31T02:00", "failed_before": "2026-01-31T03:00"}
+
+    def failed(self, *minutes, error="X", **columns):
+        job = Job.objects.create(payload_text="1", **columns)
+        for minute in minutes:
+            end = TWO + timedelta(minutes=minute)
+            Attempt.objects.create(job=job, fence=1, number=1, ended_at=end, error_class=error)
+        return job.pk
+
+    def test_jobs_in_any_state_are_found_by_a_failed_attempt(self):
+        waiting = self.failed(0, 1, task="shop.pay")
+        done = self.failed(59, state="done", finished_at=TWO + timedelta(days=1))
+        around = self.failed(-1, 60)
+        self.failed(30, error=INTERRUPTED)
+        self.assertEqual(self.listed(**self.HOUR), [done, waiting])
+        self.assertEqual(self.listed(**self.HOUR, task="shop.pay"), [waiting])
+        self.assertEqual(self.listed(failed_before="2026-01-31T02:00"), [around])
+        self.assertContains(self.client.get(JOBS, self.HOUR), "Attempt failed before:")
+
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
+    def test_page_says_if_the_period_may_have_older_attempts(self):
+        old, new = self.failed(1), self.failed(20, 21)
+        self.assertEqual(self.listed(**self.HOUR), [new])
+        self.assertEqual(self.listed(**self.HOUR, depth="all"), [new, old])
+        self.assertContains(self.client.get(JOBS, self.HOUR), "newest 2 failed attempts")
+        later = self.client.get(JOBS, {"failed_since": "2026-01-31T02:10"})
+        self.assertNotContains(later, "were searched")
+
+    def test_bad_time_is_explained_and_selects_nothing(self):
+        self.failed(1)
+        query = {**self.HOUR, "failed_before": "soon"}
+        self.assertEqual(self.listed(**query), [])
+        self.assertContains(self.client.get(JOBS, query), "is not a time such as")
 
 
 @override_settings(TIME_ZONE="UTC")

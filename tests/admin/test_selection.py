@@ -90,7 +90,7 @@ class SelectionTests(PageTestCase):
     def test_button_leaves_jobs_beyond_the_limit_of_a_search(self):
         Job.objects.filter(pk=self.unpaid.pk).update(queue="other")
         page = self.client.get(CAUSES, {"q": "down"})
-        self.assertContains(page, "searched only in the newest 3 jobs")
+        self.assertContains(page, "Only the newest 3 jobs were searched")
         self.confirm(self.press(page, "Retry all"))
         self.assert_retried(self.down)
 

@@ -26,6 +26,7 @@ JOB_ACTIONS = {
     **dict.fromkeys(["cancel", "terminate", "skip"], "cancel_job"),
     "discard": "discard_job",
     "export": "view_job",
+    "export_csv": "view_job",
 }
 ACTIONS = {
     **dict.fromkeys(["job", "deadletter", "batchrecord"], JOB_ACTIONS),

@@ -62,6 +62,7 @@ class NightShiftTests(BrowserTestCase):
             for _ in range(count)
         )
         page = self.open("nobroker_deadletter_changelist", user=root())
+        page.locator("summary", has_text="Queue").click()
         page.get_by_role("link", name="webhooks").click()
         self.press(page, "Retry all 1,200")
         self.see(page.get_by_text("Retry 1,200 jobs?")).to_be_visible()
@@ -77,8 +78,7 @@ class NightShiftTests(BrowserTestCase):
         page.get_by_role("link", name="API returned 402").click()
         active = page.get_by_role("list", name="Active filters")
         self.see(active.get_by_text("API returned 402 for …")).to_be_in_viewport()
-        page.get_by_role("link", name="Filters ↓").click()
-        self.see(page.locator("#changelist-filter h2")).to_be_in_viewport()
+        self.see(page.locator("summary", has_text="Queue")).to_be_in_viewport()
 
         page.get_by_role("link", name="By cause", exact=True).click()
         self.press(page, "Retry all… API returned 503")

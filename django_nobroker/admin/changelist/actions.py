@@ -42,7 +42,7 @@ SALT = "django_nobroker.admin.plans"
 # Up to this many jobs are listed in a plan; a larger one repeats its search at each step.
 MOST_IDS = 50_000
 
-# Only the N largest groups are listed.
+# A confirmation lists up to N jobs, or else the N largest groups.
 MAX_LISTED = 10
 
 
@@ -225,6 +225,19 @@ def coverage(pages: Any, request: HttpRequest) -> dict[str, Any]:
     return {"whole_list": pages.current_list(request)} if is_whole else {}
 
 
+def listed(pages: Any, request: HttpRequest, jobs: Any, count: int) -> dict[str, Any]:
+    """Return the jobs that a confirmation names: all of a few, or one that only its ID matched."""
+    cl, is_few = pages.current_list(request), count <= MAX_LISTED
+    if is_few:
+        found = cl.read(request, jobs[:MAX_LISTED])
+    elif cl.search and cl.search.pk:
+        found = [job for job in cl.read(request, jobs.filter(pk=cl.search.pk)) if job.match_note]
+    else:
+        found = []
+    rows = [(pages.job(job), pages.work(job), job.error_class.rpartition(".")[2]) for job in found]
+    return {"listed_jobs": rows, "lists_all": is_few}
+
+
 def _eligible(jobs: Any, operation: Operation) -> Any:
     return operation.among(jobs.filter(stored_as(operation.states)))
 
@@ -267,6 +280,7 @@ def _question(
         "is_estimate": plan.is_estimate,
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
         **_period(plan, jobs),
+        **({} if plan.is_estimate else listed(pages, request, plan.narrowed(jobs), plan.count)),
         "form": form,
         "causes_url": _causes_url(pages, request),
         "is_from_causes": "from_causes" in request.POST,

@@ -1,13 +1,18 @@
-"""Exports jobs as a JSON file, with secrets masked according to the user's permissions."""
+"""Exports jobs as a JSON or CSV file, with secrets masked according to the user's permissions."""
 
 from __future__ import annotations
 
+import csv
+import io
 import json
+import re
 from collections.abc import Iterator
+from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
+from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
@@ -16,15 +21,17 @@ from ...output.texts import JobTexts, printable
 from ...reports.errors import LastError, last_tracebacks
 from ...reports.figures import counted, number
 from ..pages import sees_secrets
-from .actions import answer_fields, coverage
+from .actions import answer_fields, coverage, listed
 
 # Limits per file, which is built within one request.
 MOST_JOBS = 10_000
 MOST_BYTES = 64 * 1024 * 1024
 # The name of a file that may lack some of the jobs.
-INCOMPLETE = "jobs-incomplete.json"
+INCOMPLETE = "jobs-incomplete"
 # A small batch size, because payloads can be large.
 CHUNK = 20
+# The file type of each action.
+SUFFIXES = {"export": "json", "export_csv": "csv"}
 
 PLAIN = (
     "id",
@@ -39,16 +46,33 @@ PLAIN = (
     "error_class",
 )
 TIMES = ("created_at", "available_at", "started_at", "finished_at")
+# The columns of a CSV file.
+COLUMNS = (*PLAIN, "error", "error_details", "arguments", *TIMES, "metadata", "result")
+# Excel breaks a row at a cell of more than 32,767 UTF-16 units. A character may take two.
+LONGEST_CELL = 16_000
+# Where a formula could start. In many languages, a spreadsheet splits lines at semicolons.
+_FORMULA = re.compile(r"""(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])""")
 
 
 @admin.action(description=gettext_lazy("Export selected jobs as JSON"), permissions=["view"])
 def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
-    """Ask for confirmation, then return the jobs as a download."""
+    """Ask for confirmation, then return the jobs as a JSON file."""
+    return _export(pages, request, jobs, "export")
+
+
+@admin.action(description=gettext_lazy("Export selected jobs as CSV"), permissions=["view"])
+def export_csv(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
+    """Ask for confirmation, then return the jobs as a file for a spreadsheet."""
+    return _export(pages, request, jobs, "export_csv")
+
+
+def _export(pages: Any, request: HttpRequest, jobs: Any, action: str) -> HttpResponse:
+    suffix = SUFFIXES[action]
     if "confirmed" in request.POST:
-        return _file(request, jobs, pages.current_list(request))
+        return _file(request, jobs, pages.current_list(request), suffix)
     count = jobs.count()
     text = ngettext_lazy("Export the job?", "Export %(count)s jobs?", "number")
-    explanation = _("The JSON file contains the job details that you have permission to view.")
+    explanation = _("The file contains the job details that you have permission to view.")
     if count > MOST_JOBS:
         explanation = _(
             "Only the first %(most)s jobs will be exported. Filter the list to export the rest."
@@ -56,50 +80,58 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
     warning = _(
         "A file holds up to about %(size)s MiB. If jobs may be missing from it, "
         "it is named %(name)s."
-    ) % {"size": MOST_BYTES // 2**20, "name": INCOMPLETE}
+    ) % {"size": MOST_BYTES // 2**20, "name": f"{INCOMPLETE}.{suffix}"}
     context = {
         **coverage(pages, request),
+        **listed(pages, request, jobs, count),
         "only_sample": True,
         "title": _("Export"),
         "question": counted(text, count),
         "explanation": f"{explanation} {warning}",
         "button": _("Download"),
-        "fields": answer_fields(request, "export", confirmed="yes"),
+        "fields": answer_fields(request, action, confirmed="yes"),
         "back": request.get_full_path(),
     }
     shown: HttpResponse = pages.render(request, "question", context)
     return shown
 
 
-def _file(request: HttpRequest, jobs: Any, cl: Any) -> HttpResponse:
+def _file(request: HttpRequest, jobs: Any, cl: Any, suffix: str) -> HttpResponse:
     ids = list(jobs.values_list("pk", flat=True)[: MOST_JOBS + 1])
     texts, size = [], 0
-    for text in _described(request, jobs.db, ids[:MOST_JOBS]):
+    for job, traceback in _fetched(jobs.db, ids[:MOST_JOBS]):
+        fields = described(request, job, traceback)
+        text = _csv_row(request, job, fields) if suffix == "csv" else json.dumps(fields)
         texts.append(text)
-        size += len(text)
+        size += len(text.encode())
         if size > MOST_BYTES:
             break
     is_across = request.POST.get("select_across") == "1"
     is_partial = cl.sample or (is_across and (cl.is_cut or cl.most_read))
     is_complete = len(texts) == len(ids) and not is_partial
-    name = "jobs.json" if is_complete else INCOMPLETE
-    head = json.dumps({"complete": is_complete}).removesuffix("}")
-    body = head + ', "jobs": [\n' + ",\n".join(texts) + "\n]}\n"
-    response = HttpResponse(body, content_type="application/json")
+    if suffix == "csv":
+        # Without the byte order mark, Excel doesn't read the file as UTF-8.
+        body = "\ufeff" + ",".join(COLUMNS) + "\r\n" + "".join(texts)
+        response = HttpResponse(body, content_type="text/csv; charset=utf-8")
+    else:
+        head = json.dumps({"complete": is_complete}).removesuffix("}")
+        body = head + ', "jobs": [\n' + ",\n".join(texts) + "\n]}\n"
+        response = HttpResponse(body, content_type="application/json")
+    name = f"{'jobs' if is_complete else INCOMPLETE}.{suffix}"
     response["Content-Disposition"] = f'attachment; filename="{name}"'
     response["X-Content-Type-Options"] = "nosniff"
     return response
 
 
-def _described(request: HttpRequest, alias: str, ids: list[int]) -> Iterator[str]:
-    """Yield each job as JSON, in the order of `ids`; skip deleted jobs."""
+def _fetched(alias: str, ids: list[int]) -> Iterator[tuple[Job, str]]:
+    """Yield each job with its last traceback, in the order of `ids`; skip deleted jobs."""
     for start in range(0, len(ids), CHUNK):
         batch = ids[start : start + CHUNK]
         found = {job.pk: job for job in Job.objects.using(alias).filter(pk__in=batch).iterator()}
         tracebacks = last_tracebacks(alias, {pk: job.last_error for pk, job in found.items()})
         for pk in batch:
             if pk in found:
-                yield json.dumps(described(request, found.pop(pk), tracebacks.get(pk, "")))
+                yield found.pop(pk), tracebacks.get(pk, "")
 
 
 def described(request: HttpRequest, job: Job, traceback: str) -> dict[str, Any]:
@@ -118,3 +150,29 @@ def described(request: HttpRequest, job: Job, traceback: str) -> dict[str, Any]:
         "error_details": error.details,
         "result": job_texts.value(job.result),
     }
+
+
+def _csv_row(request: HttpRequest, job: Job, fields: dict[str, Any]) -> str:
+    """Return a job's fields as a line, with local times in a form that spreadsheets recognize."""
+    texts = JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
+    cells = fields | {
+        "subject": texts.hide(job.subject or ""),
+        "arguments": texts.arguments,
+        "error_details": " – ".join(fields["error_details"]),
+        "metadata": fields["metadata"] or None,
+    }
+    for name in filter(fields.get, TIMES):
+        time = datetime.fromisoformat(fields[name])
+        cells[name] = f"{timezone.localtime(time):%Y-%m-%d %H:%M:%S}"
+    line = io.StringIO()
+    csv.writer(line).writerow(_cell(cells[name]) for name in COLUMNS)
+    return line.getvalue()
+
+
+def _cell(value: Any) -> Any:
+    """Return a number as it is, and anything else as one line of text that is no formula."""
+    if value is None or isinstance(value, int | float):
+        return value
+    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    text = _FORMULA.sub(r"\1'", printable(re.sub(r"[\t\r\n]+", " ", text)))
+    return text if len(text) <= LONGEST_CELL else f"{text[:LONGEST_CELL]}…"

@@ -29,8 +29,9 @@ from ...models.job import has_subject
 from ...models.membership import Among
 from ...models.tickets import BATCH_PREFIX
 from ...reports import batches, causes, search, states
-from ...reports.selection import parse_time
+from ...reports.selection import failed_between, parse_time
 from ...reports.states import Match
+from ...reports.word_search import WordSearch
 from ...values.keys import whole_number_in
 from .. import databases
 from ..display.cells import breakable
@@ -48,6 +49,9 @@ Names = set[tuple[str, str, str]]
 # Marks the list of a row on the page of causes. It names the filters that the row added to those of
 # that page, separated by dots.
 ROW = "row"
+# The parameters of the two time ranges.
+FINISHED = ("since", "before")
+FAILED = ("failed_since", "failed_before")
 
 
 class JobFilter(SimpleListFilter):
@@ -81,7 +85,7 @@ class OneOf(JobFilter):
     place = 0
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        names = {row[self.place] for row in _newest_names(request, model_admin)} | self.known()
+        names = {row[self.place] for row in newest_names(request, model_admin)} | self.known()
         names = set(sorted(names)[:MOST_CHOICES])
         if (chosen := self.value()) is not None:
             names.add(chosen)
@@ -391,8 +395,36 @@ class SearchedFrom(Since):
                 raise IncorrectLookupParameters
             searched = Q(finished_at__gte=time) & (Q(finished_at__gt=time) | searched)
         if word := search.cleaned(request.GET.get(SEARCH_VAR, "")):
-            searched |= search.named(queryset.db, word)
+            searched |= WordSearch(queryset.db, word).candidates
         return queryset.filter(searched)
+
+
+class FailedSince(Since):
+    """By the earliest time at which any attempt of a job failed, whatever its state is now."""
+
+    title = title_if_dead = gettext_lazy("attempt failed since")
+    parameter_name = "failed_since"
+    _match: Match | None = None
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        # One attempt must lie within both bounds, so the first filter applies them together.
+        given = {name: local_time(text) for name in FAILED if (text := request.GET.get(name))}
+        if self.parameter_name != next(iter(given), None):
+            return queryset
+        if None in given.values():
+            return queryset.filter(Among([]))
+        if self._match is None:
+            since, before = map(given.get, FAILED)
+            self._match = failed_between(queryset.db, since, before, scan_limit(request))
+            self.is_cut = self._match.is_cut
+        return queryset.filter(self._match.condition)
+
+
+class FailedBefore(FailedSince):
+    """By a time before which any attempt of a job failed."""
+
+    title = title_if_dead = gettext_lazy("attempt failed before")
+    parameter_name = "failed_before"
 
 
 # The admin's own links use these, so they apply even if a project's `list_filter` omits them.
@@ -402,6 +434,8 @@ LINKED = (
     Since,
     Before,
     SearchedFrom,
+    FailedSince,
+    FailedBefore,
     ByQueue,
     ByTask,
     ByError,
@@ -421,7 +455,7 @@ def local_time(text: str) -> datetime | None:
 
 def is_by_time_alone(request: HttpRequest) -> bool:
     """Return whether a request selects by finish time, across all final states."""
-    return "state" not in request.GET and any(map(request.GET.get, ("since", "before")))
+    return "state" not in request.GET and any(map(request.GET.get, FINISHED))
 
 
 def _day(text: str) -> date:
@@ -434,7 +468,7 @@ def _day(text: str) -> date:
     return day
 
 
-def _newest_names(request: HttpRequest, pages: Any) -> Names:
+def newest_names(request: HttpRequest, pages: Any) -> Names:
     """Return (queue, task, error class) of the newest jobs, cached per request."""
     kept: dict[str, Names] = request.__dict__.setdefault("_nobroker_seen", {})
     if pages.opts.model_name not in kept:

@@ -287,7 +287,9 @@ def _show(
         "has_estimates": any(group.is_estimate for group in shown),
         "url_of_all": cl.url_of_all,
         "is_filtered": bool(
-            cl.toolbar.chips or cl.get_filters_params().keys() - {"state", "since", "before"}
+            cl.search
+            or cl.toolbar.chips
+            or cl.get_filters_params().keys() - {"state", "since", "before"}
         ),
         "buttons": [each for each in context["buttons"] if may(request, each[0].permission)],
     }

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from copy import copy
 from typing import Any
 
 from django.contrib import admin
@@ -15,7 +16,7 @@ from django.contrib.admin.utils import quote
 from django.contrib.admin.views.main import SEARCH_VAR, ChangeList
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import connections, transaction
-from django.db.models import F, Q
+from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern
 from django.utils.html import format_html, format_html_join
@@ -32,13 +33,14 @@ from ...reports.access import may
 from ...reports.figures import Moment, number
 from ...reports.states import FAILING, Status
 from ...reports.summaries import summarized
+from ...reports.word_search import Shown, WordSearch
 from ...values.keys import whole_number_in
 from ..detail import base
 from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
-from . import filters, scanning
+from . import exporting, filters, scanning
 from .actions import Sample, plan_in
 from .filters import ROW, JobFilter
 from .scanning import DEPTH
@@ -136,7 +138,10 @@ class JobListAdmin(BaseAdmin):
         """Fetch the rows of a page, without their large columns."""
         jobs = list(summarized(rows, with_secrets=sees_secrets(request)))
         blockers = blocking.blockers(rows.db, jobs)
+        paths = {job.pk: cells.task_or_handler(job.task, job.queue) for job in jobs}
+        names = cells.short_names(paths.values())
         for job in jobs:
+            job.short_name, job.match_note = names[paths[job.pk]], ""
             job.way_back = base.from_list(request, str(self.opts.model_name))
             subject = blocking.masked(job, job.subject) if job.subject else ""
             # A link would spell out the masked part.
@@ -157,17 +162,22 @@ class JobListAdmin(BaseAdmin):
     @admin.display(description=_("task or handler"))
     def work(self, job: Any) -> SafeString:
         """The task or handler, the masked arguments, the queue, the subject and the key."""
-        name = cells.work(job.task, job.queue)
+        name = job.short_name
         if job.task:
             url = self.address("task", quote(job.task), model="job")
             name = format_html('<a href="{}">{}</a>', url, name)
-        call = format_html(
-            '{} <code class="nobroker-arguments">{}</code>', name, job.summary.arguments
+        about = [job.queue, job.shown_subject, job.job_id]
+        if job.match_note:
+            about.insert(0, format_html("<mark>{}</mark>", job.match_note))
+        return format_html(
+            '<span class="nobroker-line" title="{1}">{0} '
+            '<code class="nobroker-arguments">{1}</code></span> '
+            '<span class="nobroker-line small quiet" title="{2}">{3}</span>',
+            name,
+            job.summary.arguments,
+            " · ".join(filter(None, [job.masked_subject, job.job_id])),
+            format_html_join(" · ", "{}", zip(filter(None, about))),
         )
-        about = [(job.masked_subject, job.shown_subject), (job.job_id, job.job_id)]
-        line = ' <span class="nobroker-line" title="{}">{}</span>'
-        lines = format_html_join("", line, filter(all, about))
-        return cells.two_lines(call, format_html("{}{}", job.queue, lines))
 
     @admin.display(description=_("attempts"))
     def tries(self, job: Job) -> str:
@@ -204,18 +214,26 @@ class JobList(ChangeList):
     is_outdated = False
     # Set if only some of the jobs that may have the chosen cause were read.
     sample: Sample | None = None
+    search: WordSearch | None = None
+    # The searches to offer instead of this one.
+    suggestions: Sequence[str] = ()
     _found: Any = None
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         # Django asks again for an action, which also needs to know how complete the answer is.
         if self._found is None:
             # An export must find the jobs that its question counted, however long that takes.
-            is_export = request.POST.get("action") == "export"
+            is_export = request.POST.get("action") in exporting.SUFFIXES
             self.until = math.inf if is_export else monotonic() + scanning.READ_SECONDS
             found = super().get_queryset(request, exclude_parameters)
             cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
             if self._word:
-                found = self._search(request, found, self._word)
+                self.search = WordSearch(found.db, self._word, sees_secrets(request))
+                self.suggestions = self.search.suggestions(
+                    cells.task_or_handler(task, queue)
+                    for queue, task, _error in filters.newest_names(request, self.model_admin)
+                )
+                found = self._search(request, found, self.search)
             elif not self.model_admin.counts_all or (
                 self._needs_scan() and not cause and not _is_grouped(request)
             ):
@@ -268,7 +286,28 @@ class JobList(ChangeList):
         # index covers, then fetch only the rows of this page.
         found = self.result_list.values_list("pk", flat=True) if self.result_count else ()
         rows = self.root_queryset.filter(pk__in=list(found)).order_by(*self.queryset.query.order_by)
-        self.result_list = self.model_admin.read(request, rows)
+        self.result_list = self.read(request, rows)
+        self.show_admin_actions = bool(self.result_count)
+
+    def read(self, request: HttpRequest, rows: Any) -> Any:
+        """Fetch some jobs of this list, with a `match_note` if a row doesn't show why it is one."""
+        jobs = self.model_admin.read(request, rows)
+        if wanted := self.search:
+            asked = [job for job in jobs if self.searches_attempts or job.pk == wanted.pk]
+            for job in wanted.indirect(asked):
+                if job.pk == wanted.pk:
+                    job.match_note = gettext("Matched by its job ID")
+                else:
+                    job.match_note = gettext("Matched by an earlier error")
+        return jobs
+
+    @property
+    def below_toolbar(self) -> JobList:
+        """This list for Django's template, which is left with only a project's own filters."""
+        rest = copy(self)
+        rest.filter_specs = [one for one in self.filter_specs if not isinstance(one, JobFilter)]
+        rest.has_filters, rest.search_fields = bool(rest.filter_specs), ()
+        return rest
 
     @property
     def toolbar(self) -> Toolbar:
@@ -288,11 +327,8 @@ class JobList(ChangeList):
 
     @property
     def in_digits(self) -> dict[str, str]:
-        """The result count and the scan limit, formatted for display."""
-        counts = {
-            "count": self.result_count,
-            "looked_through": self.most_masked or scanning.LOOKED_THROUGH,
-        }
+        """The result count and the figures of a sample, formatted for display."""
+        counts = {"count": self.result_count}
         if self.sample:
             counts |= {"read": self.sample.read, "about": self.sample.estimate(self.result_count)}
         return {name: number(count) for name, count in counts.items()}
@@ -330,26 +366,27 @@ class JobList(ChangeList):
         """Return whether an active filter has no index and needs a scan."""
         return any(spec.value() is not None and not spec.by_index for spec in self._filters())
 
-    def _search(self, request: HttpRequest, found: Any, word: str) -> Any:
+    def _search(self, request: HttpRequest, found: Any, wanted: WordSearch) -> Any:
         """Search all jobs by id, key and subject, and the newest ones by text."""
+        if wanted.is_too_long:
+            return found.filter(Among([]))
         if (plan := plan_in(request)) and plan.ids:
             return found.filter(Among(plan.ids))
         # In the order of an index, which `get_ordering` avoids for the few matches.
         near = self._in_scan_window(
             request, found.order_by(*self.model_admin.get_ordering(request))
         )
-        read = self._read_texts(request, near, word)
+        named = wanted.by_index(found, with_attempts=self.searches_attempts, until=self.until)
+        read = self._read_texts(request, near, wanted)
         if (self.most_read or self.most_masked) and _is_grouped(request):
             # The rows of this page cover only the jobs that were searched in full.
             near = near.filter(Among(read))
-        matches = search.named(found.db, word)
-        matches |= search.with_stored_text(
-            near, word, with_secrets=sees_secrets(request), with_attempts=self.searches_attempts
+        return found.filter(
+            named | wanted.by_text(near, read, with_attempts=self.searches_attempts)
         )
-        return found.filter(matches | Q(Among(filter(read.get, read))))
 
-    def _read_texts(self, request: HttpRequest, jobs: Any, word: str) -> dict[int, bool | None]:
-        """Return whether each of the newest jobs shows the word, and note how far that went.
+    def _read_texts(self, request: HttpRequest, jobs: Any, wanted: WordSearch) -> Shown:
+        """Return the terms that each of the newest jobs shows, and note how far that went.
 
         The database can neither read a traceback nor ignore the case of letters in escaped JSON.
         """
@@ -357,7 +394,7 @@ class JobList(ChangeList):
         added_by_row = request.GET.get(ROW, "").split(".")
         is_full = scanning.is_full_scan(request) and DEPTH not in added_by_row
         # A shorter number is more likely to be a status or an errno.
-        if (pk := whole_number_in(word) or 0) >= 1000 and not is_full:
+        if (pk := whole_number_in(wanted.text) or 0) >= 1000 and not is_full:
             self.is_id_search = self.root_queryset.filter(pk=pk).exists()
         most = self._most_searched(request)
         ends = dict(jobs.values_list("pk", "finished_at")[: most + 1])
@@ -368,13 +405,9 @@ class JobList(ChangeList):
             # Also search the newest N jobs that have a failed attempt, which may be older.
             failed = jobs.filter(search.has_attempt()).values_list("pk", flat=True)[:most]
             ids = list(dict.fromkeys([*ids, *failed]))
-        read = search.with_shown_text(
-            jobs.db,
+        read = wanted.read(
             ids,
-            word,
-            len(ids),
             with_attempts=self.searches_attempts,
-            with_secrets=sees_secrets(request),
             with_tracebacks=not self.is_id_search,
             until=self.until - spare,
         )

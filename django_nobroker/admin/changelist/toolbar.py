@@ -5,13 +5,28 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
+from django.contrib.admin.views.main import SEARCH_VAR
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from ...models import SETTLED, DeadLetter
+from ...reports.figures import number
 from ...reports.selection import is_empty_range
-from ...reports.states import FAILING, STATUS_FILTERS, Status
-from .filters import ROW, ByQueue, ByState, ByTask, local_time
+from ...reports.states import AWAITING, FAILING, STATUS_FILTERS, Status
+from ...reports.word_search import MOST_CHARACTERS, MOST_WORDS
+from . import scanning
+from .filters import (
+    FAILED,
+    FINISHED,
+    ROW,
+    ByBatch,
+    ByError,
+    ByQueue,
+    ByState,
+    ByTask,
+    FailedSince,
+    local_time,
+)
 
 
 class Toolbar(NamedTuple):
@@ -60,7 +75,7 @@ class Toolbar(NamedTuple):
         """The values of `since` and `before` in local time, as their fields require."""
         return {
             name: f"{time:%Y-%m-%dT%H:%M:%S}".removesuffix(":00")
-            for name, text in self._times.items()
+            for name, text in self._times(FINISHED).items()
             if (time := local_time(text))
         }
 
@@ -70,33 +85,76 @@ class Toolbar(NamedTuple):
         return self.cl.params.get("state") in (None, *SETTLED)
 
     @property
-    def time_problem(self) -> str:
-        """Why the time filter cannot match any job, or ""."""
-        times = self._times
-        for text in times.values():
-            if local_time(text) is None:
-                return _("“%s” is not a time such as 2026-01-31 03:15.") % text[:80]
-        if is_empty_range(times.get("since"), times.get("before")):
-            return _("The time range is empty: its start must be earlier than its end.")
-        if times and not self.has_finish_times:
+    def problem(self) -> str:
+        """Why the search or a time filter cannot match any job, or ""."""
+        if self.cl.search and self.cl.search.is_too_long:
+            return _("The search is too long. Enter up to %s characters.") % number(MOST_CHARACTERS)
+        for names in (FINISHED, FAILED):
+            times = self._times(names)
+            for text in times.values():
+                if local_time(text) is None:
+                    return _("“%s” is not a time such as 2026-01-31 03:15.") % text[:80]
+            if is_empty_range(*map(times.get, names)):
+                return _("The time range is empty: its start must be earlier than its end.")
+        if self._times(FINISHED) and not self.has_finish_times:
             return _("Jobs in this state have no finish time. Remove the time filter to see them.")
         return ""
 
+    def _times(self, names: tuple[str, str]) -> dict[str, str]:
+        return {name: text for name in names if (text := self.cl.params.get(name))}
+
     @property
-    def _times(self) -> dict[str, str]:
-        return {name: text for name in ("since", "before") if (text := self.cl.params.get(name))}
+    def omission(self) -> str:
+        """One line about what may have left jobs out, or ""."""
+        skipped = _("Wrapped errors were not searched.") if self.cl.is_id_search else ""
+        return f"{self._narrowest_limit()} {skipped}".strip()
+
+    def _narrowest_limit(self) -> str:
+        cl = self.cl
+        if most := cl.most_masked or cl.most_read:
+            return _("Only the newest %s jobs were searched in full.") % number(most)
+        if any(isinstance(spec, FailedSince) and spec.is_cut for spec in cl.filter_specs):
+            text = _("Only the newest %s failed attempts were searched.")
+            return text % number(scanning.LOOKED_THROUGH)
+        if cl.is_cut:
+            return _("Only the newest %s jobs were searched.") % number(scanning.LOOKED_THROUGH)
+        return ""
+
+    @property
+    def search_advice(self) -> str:
+        """What to tell a user whose search has found nothing."""
+        if not self.cl.search or self.problem:
+            return ""
+        if self.cl.search.has_too_many_words:
+            return _("A text of more than %s words must match as a whole.") % MOST_WORDS
+        if self.cl.searches_attempts:
+            return _("Searched IDs, subjects, tasks, arguments and the errors of all attempts.")
+        return _("Searched IDs, subjects, tasks, arguments and the last error.")
+
+    @property
+    def suggestions(self) -> list[tuple[str, str]]:
+        """The text and URL of each search to offer instead."""
+        return [(one, self.cl.get_query_string({SEARCH_VAR: one})) for one in self.cl.suggestions]
 
     @property
     def chips(self) -> list[Any]:
-        """The filters in use, except for a state that the bar already shows."""
+        """The filters in use, except for what the bar and the search box already show."""
         has_tab = self.cl.params.get("state") in STATUS_FILTERS
-        return [one for one in self.cl.active_filters if not (has_tab and one[0] is ByState.title)]
+        shown = [_("search"), ByState.title if has_tab else None]
+        return [one for one in self.cl.active_filters if one[0] not in shown]
 
     @property
     def menus(self) -> list[tuple[Any, list[Any]]]:
-        """The title and choices of the filters for a page without Django's sidebar."""
-        specs = (spec for spec in self.cl.filter_specs if isinstance(spec, ByQueue | ByTask))
+        """The title and choices of each filter that has a menu."""
+        kinds = ByQueue | ByTask | ByError | ByBatch
+        specs = (spec for spec in self.cl.filter_specs if isinstance(spec, kinds))
         return [(spec.title, list(spec.choices(self.cl))) for spec in specs]
+
+    @property
+    def awaiting_url(self) -> str:
+        """The URL that narrows the scheduled jobs to those that wait for a message, or ""."""
+        is_scheduled = self.cl.params.get("state") == Status.SCHEDULED
+        return str(self.cl.get_query_string({"state": AWAITING})) if is_scheduled else ""
 
     def _url(self, path: str, without: list[str]) -> str:
         return f"{path}{self.cl.get_query_string(dict.fromkeys(without))}".removesuffix("?")

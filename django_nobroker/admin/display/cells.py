@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -26,12 +27,22 @@ def breakable(name: str) -> SafeString:
 
 def task_or_handler(task: str, queue: str) -> str:
     """Return what runs a job: its task, the handler of its queue, or ""."""
-    return task or conf.current().options(queue).handler or ""
+    return conf.current().task_or_handler(task, queue)
 
 
 def work(task: str, queue: str) -> SafeString:
     """Return the task or handler as a cell."""
     return breakable(task_or_handler(task, queue) or "–")
+
+
+def short_names(paths: Iterable[str]) -> dict[str, SafeString]:
+    """Return the last part of each path, unless another shares it. The tooltip has all parts."""
+    last = {path: path.rpartition(".")[2] or path or "–" for path in paths}
+    uses, html = Counter(last.values()), '<span class="nobroker-name" title="{}">{}</span>'
+    return {
+        path: format_html(html, path, name if uses[name] == 1 else path)
+        for path, name in last.items()
+    }
 
 
 def two_lines(first: Any, second: Any) -> SafeString:
