@@ -151,6 +151,7 @@ def publish(job: Job) -> None:
     """Publish the task of a periodic job, from `beat_schedule`, PERIODIC or the admin."""
     app, call = get_app(), calls.read(job.payload_text, lambda: f"payload of {job}")
     name, continuation = call.kwargs.get(ENTRY), Continuation(job)
+    job.only_published = True
     with outbox.holding(continuation.messages.append):
         if name is None:
             options = {"queue": job.queue, "priority": job.priority}

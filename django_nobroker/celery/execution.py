@@ -55,6 +55,7 @@ def run(job: Job) -> None:
     error = None
     if not job.gated and (message := transport.with_rate_limit(job)):
         continuation.messages.append(message)
+        job.only_published = True
     elif (error := _attempt(job, request, continuation)) is None:
         continuation.records += clean_up
     if job.was_signalled and error is not None:
@@ -127,6 +128,10 @@ def _trace(job: Job, request: Request, continuation: Continuation) -> BaseExcept
     finally:
         worker_state.task_ready(request)
     state = outcome.state if outcome else states.SUCCESS
+    if state == states.RETRY:
+        # A task that calls retry() without an error is polling.
+        retry = outcome.retval
+        job.is_retried_by_successor = retry.exc is not None or retry.__context__ is not None
     # A failure with a runtime of zero is the tracer's own: it could not store the outcome.
     setattr(job, REPORTED, state != states.REJECTED and (state, runtime) != (states.FAILURE, 0))
     if state == states.FAILURE and runtime != 0 and sentry_has_integration():

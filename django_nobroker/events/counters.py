@@ -36,7 +36,7 @@ COLUMNS: dict[sql.Transition | None, tuple[str, ...]] = {
     moves.BURY: ("failed", "dead"),
 }
 TOTALS = {**COLUMNS, moves.ACK: ("succeeded",), None: ("lost_leases",)}
-KIND = attrgetter("move", "job.queue", "is_expiry")
+KIND = attrgetter("move", "is_expiry", "job.queue", "job.is_retried_by_successor")
 JOB, SECONDS = attrgetter("job"), attrgetter("seconds")
 # Seconds for which the minutes of a queue are kept.
 KEEP_MINUTES = 7 * 86400
@@ -96,7 +96,7 @@ class Counters:
     def count(self, events: Iterable[Event]) -> None:
         """Count jobs that were settled together."""
         with self._lock:
-            for (move, _, is_expiry), run in groupby(events, KIND):
+            for (move, is_expiry, *_), run in groupby(events, KIND):
                 group = list(run)
                 self._released += len(group) * (move in UNTRIED)
                 # An expired lease was another worker's attempt.
@@ -183,14 +183,17 @@ def count_now(events: Sequence[Event]) -> None:
 def _tally(batch: _Batch, group: Sequence[Event]) -> None:
     """Add events of one kind to the minute in which the first ended."""
     first = group[0]
-    if first.move not in COLUMNS:
+    move = first.move
+    if move is moves.ACK and first.job.is_retried_by_successor:
+        move = moves.RETRY
+    if move not in COLUMNS:
         return
     # By the database's clock, if the duration is known.
     began = cast(datetime, first.job.leased_at) if first.seconds else datetime.now(UTC)
     minute = (began + timedelta(seconds=first.seconds)).replace(second=0, microsecond=0)
-    task_counters.tally(batch.tasks, group, minute)
+    task_counters.tally(batch.tasks, group, move, minute)
     counts = batch.queues.setdefault((first.job.queue, minute), defaultdict(float))
-    for name in COLUMNS[first.move]:
+    for name in COLUMNS[move]:
         counts[name] += len(group)
     counts["wait_seconds"] += sum(map(waited, map(JOB, group)))
     counts["run_seconds"] += sum(map(SECONDS, group))

@@ -30,16 +30,18 @@ _Intervals = dict[tuple[int, datetime, int], TaskCounts]
 CHUNK = 1000
 
 
-def tally(minutes: TaskMinutes, events: Iterable[Event], minute: datetime) -> None:
-    """Count successes and failures, under the names that the lists of jobs show."""
+def tally(
+    minutes: TaskMinutes, events: Iterable[Event], move: sql.Transition | None, minute: datetime
+) -> None:
+    """Count attempts that ended alike, under the names that the lists of jobs show."""
     settings = conf.current()
     for event in events:
         if not (name := settings.task_or_handler(event.job.task, event.job.queue)):
             continue
-        if event.move is moves.ACK:
+        if move is not moves.ACK:
+            minutes[name, minute].add_failure(event.seconds, is_dead=move is moves.BURY)
+        elif not event.job.only_published:
             minutes[name, minute].add_success(event.seconds)
-        else:
-            minutes[name, minute].add_failure(event.seconds, is_dead=event.move is moves.BURY)
 
 
 def try_to_add(alias: str, minutes: TaskMinutes) -> Error | None:
