@@ -80,7 +80,11 @@ NAMES = {
         ("function", "transitions", "edit delete requeue pause resume"),
         ("function", "transitions", "pause_key resume_key resize_key"),
     ],
-    "worker": [("class", "", "Worker WorkerStats"), ("method", "Worker", "run stop")],
+    "worker": [
+        ("class", "", "Worker WorkerStats"),
+        ("method", "Worker", "run stop"),
+        ("class", "log", "JobLogHandler JobFilter"),
+    ],
 }
 
 

@@ -124,6 +124,14 @@ NOBROKER = {
 TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}
 SHOP_WEBHOOK_URL = env("SHOP_WEBHOOK_URL", "http://127.0.0.1:8001/orders/")
 
+# What the shop's jobs log is shown on their pages in the admin.
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"job": {"class": "django_nobroker.log.JobLogHandler"}},
+    "loggers": {"testproject": {"handlers": ["job"], "level": "INFO"}},
+}
+
 # Every mail becomes a file in var/mail.
 MAIL_DIR = VAR / "mail"
 if django.VERSION >= (6, 1):

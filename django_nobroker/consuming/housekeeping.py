@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from django.db.models import Max, Min
+
 from .. import conf, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
-from ..models import HEARTBEAT_EVERY, Step, WorkerProcess
+from ..models import HEARTBEAT_EVERY, AttemptLog, Step, WorkerProcess
+from ..sql.refusals import optional_table
+from ..transitions import logs
 from ..transitions.sweep import FULL_SEARCH_EVERY, PruneWindow
 
 # Seconds without a heartbeat after which a worker is removed from the list.
 FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
 # A table with more checkpoints than this is searched only once per FULL_SEARCH_EVERY.
 MANY_STEPS = 5000
+# Seconds between the end of a search through all logs and the next one.
+LOG_SEARCH_PAUSE = 60.0
 
 
 class Cleanup(NamedTuple):
@@ -51,6 +58,28 @@ class _PruneSteps:
         return deleted
 
 
+class _PruneLogs:
+    """Deletes the logs that weren't deleted with their jobs. Each call searches a part."""
+
+    after: int | None = None
+    due_at = -math.inf
+
+    def __call__(self, alias: str) -> int:
+        deleted = 0
+        if monotonic() >= self.due_at:
+            with optional_table(alias):
+                after = self._start(alias) if self.after is None else self.after
+                deleted, self.after = logs.delete_orphans(alias, after)
+            if not (deleted or self.after):
+                self.due_at = monotonic() + LOG_SEARCH_PAUSE
+        return deleted
+
+    def _start(self, alias: str) -> int:
+        """Choose a random part, or workers that restart often would never reach the last."""
+        first, last = AttemptLog.objects.using(alias).aggregate(Min("pk"), Max("pk")).values()
+        return random.randrange(first - 1, last, logs.WINDOW) if last else 0
+
+
 def _forget_workers(alias: str) -> None:
     silent = WorkerProcess.objects.using(alias).filter(heartbeat_at__lt=Ahead(-FORGOTTEN_AFTER))
     silent.exclude(quiet_until__gte=Now()).delete()
@@ -64,6 +93,7 @@ def cleanups() -> tuple[Cleanup, ...]:
     return (
         Cleanup(partial(_prune_jobs, PruneWindow()), "deleting old jobs", every=10.0),
         Cleanup(_PruneSteps(), "deleting old checkpoints", every=60.0),
+        Cleanup(_PruneLogs(), "deleting old logs", every=10.0),
         Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
         Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
         Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),

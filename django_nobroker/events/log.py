@@ -169,15 +169,17 @@ def _warn_of_missing_delay(job: Job) -> None:
 def _log(level: int, event: Event, message: str, *args: object) -> None:
     # Without DEBUG, the tracebacks between the first and the last are only stored.
     is_first = event.move is moves.RETRY and event.job.attempts == 1 and not event.is_expiry
+    # That of a terminated job shows where it hung.
+    is_brief = is_first or type(event.error) is Terminated
     is_debug = settings.DEBUG and level == logging.WARNING
-    has_traceback = (level == logging.ERROR or is_first or is_debug) and logger.isEnabledFor(level)
+    has_traceback = (level == logging.ERROR or is_brief or is_debug) and logger.isEnabledFor(level)
     info = exc_info(event) if has_traceback else None
-    if info and is_first:
-        info = (*info[:2], _without_worker_frames(info[2]))
+    if info and is_brief:
+        info = (*info[:2], without_worker_frames(info[2]))
     logger.log(level, message, event.job, *args, exc_info=info, extra=about(event.job))
 
 
-def _without_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
+def without_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
     """Skip to the job's own code. The frames before it are always the same, and slow to format."""
     while traceback and traceback.tb_next:
         if not traceback.tb_frame.f_globals.get("__name__", "").startswith("django_nobroker."):

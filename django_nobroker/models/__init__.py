@@ -19,6 +19,7 @@ from .job import (
     State,
     fence_after,
 )
+from .logs import AttemptLog
 from .proxies import DeadLetter
 from .records import (
     FORMAT_VERSION,
@@ -54,6 +55,7 @@ __all__ = [
     "SNOOZE_LIMIT",
     "UNFINISHED",
     "Attempt",
+    "AttemptLog",
     "Batch",
     "BatchProgress",
     "BatchRecord",

@@ -52,10 +52,20 @@ class JobTexts:
         """Also mask the secrets of the stored steps and messages, which the result may repeat."""
         job = self.job
         if self.keys and isinstance(job, Job) and job.result not in (None, "null"):
-            steps = Step.objects.using(job._state.db).filter(job=job.pk, value__isnull=False)
-            for name, text in steps.values_list("name", "value").iterator(100):
-                self._redactor.learn(f"{{{json.dumps(name)}:{text}}}", conf.current().secret_keys)
+            self._learn_steps(job)
         return self
+
+    def for_logs(self) -> Self:
+        """Also mask the secrets of the steps, messages and result, which a log may repeat."""
+        if self.keys and isinstance(job := self.job, Job):
+            self._learn_steps(job)
+            self._redactor.learn(job.result or "{}", conf.current().secret_keys)
+        return self
+
+    def _learn_steps(self, job: Job) -> None:
+        steps = Step.objects.using(job._state.db).filter(job=job.pk, value__isnull=False)
+        for name, text in steps.values_list("name", "value").iterator(100):
+            self._redactor.learn(f"{{{json.dumps(name)}:{text}}}", conf.current().secret_keys)
 
     @property
     def is_message(self) -> bool:
@@ -201,12 +211,15 @@ def hide_received(job: Job, text: str) -> str:
 
     Whoever shows the text later reads the payload, but not the steps.
     """
-    if not job.received_texts:
-        return text
+    return received_redactor(job).hide(text) if job.received_texts else text
+
+
+def received_redactor(job: Job) -> Redactor:
+    """Return a redactor for the secrets of a running job's steps and messages."""
     redactor = Redactor(conf.current().secret_keys)
     for received in job.received_texts:
         redactor.learn(received, redactor.keys)
-    return redactor.hide(text)
+    return redactor
 
 
 def without_message_secrets(job: Job, failure: Failure) -> Failure:

@@ -20,6 +20,7 @@ from ..tasks import forwarding
 from ..transitions.on_dead import DEAD_JOB
 from ..values.arguments import CENTURY
 from . import gates, steps
+from .figures import duration
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +127,7 @@ def _execution(job: Job) -> Iterator[Fact]:
     yield Fact("snoozes", _("Times snoozed"), job.snoozes, str(job.snoozes or ""))
     yield Fact("lease_losses", _("Expired leases"), job.lease_losses, str(job.lease_losses or ""))
     yield Fact("leased_by", _("Worker"), job.leased_by)
-    yield Fact("fence", _("Fencing token"), job.fence)
+    yield Fact("fence", _("Fencing token"), job.fence, None if job.state == State.LEASED else "")
 
 
 def _steps(job: Job, texts: JobTexts) -> Fact:
@@ -143,4 +144,9 @@ def _times(job: Job) -> Iterator[Fact]:
     yield Fact("expires_at", _("Must start by"), job.expires_at)
     yield Fact("started_at", _("Started at"), job.started_at)
     yield Fact("finished_at", _("Finished at"), job.finished_at)
+    seconds, text = None, ""
+    if job.state == State.DONE and job.leased_at and job.finished_at:
+        seconds = max(0.0, (job.finished_at - job.leased_at).total_seconds())
+        text = duration(seconds)
+    yield Fact("duration", _("Claim to finish"), seconds, text)
     yield Fact("lease_expires_at", _("Lease expires at"), job.lease_expires_at)

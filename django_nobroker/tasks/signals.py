@@ -14,6 +14,7 @@ from django.utils.log import RequireDebugTrue
 from django.utils.module_loading import import_string
 
 from .. import compat
+from ..log import JobLogHandler, handlers_of
 from . import FRAMEWORK, SUPPORTED
 
 if TYPE_CHECKING:
@@ -75,13 +76,12 @@ def is_written(level: int) -> bool:
 
 
 def active_handlers(owner: logging.Logger, level: int) -> list[logging.Handler]:
-    """Return the handlers that a logger's records of this level reach."""
-    found = []
-    current = owner if owner.isEnabledFor(level) else None
-    while current is not None:
-        found += [one for one in current.handlers if one.level <= level and not _is_off(one)]
-        current = current.parent if current.propagate else None
-    return found
+    """Return the handlers that a logger's records of this level reach, except for jobs' logs."""
+    return [
+        one
+        for one in (handlers_of(owner) if owner.isEnabledFor(level) else ())
+        if one.level <= level and not _is_off(one) and not isinstance(one, JobLogHandler)
+    ]
 
 
 def _is_off(handler: logging.Handler) -> bool:

@@ -1,7 +1,7 @@
 """Corrects the payload of a job, unless the job has changed since it was read.
 
-A secret that is removed from the payload is removed from the job's errors too: they are masked by
-the secrets in the payload, and would show it.
+A secret that is removed from the payload is removed from the job's errors and logs too: they are
+masked by the secrets in the payload, and would show it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from ..policies import TIMEOUT
 from ..tasks.secrets import secret_positions
 from ..values import metadata
 from ..values.redaction import Redactor
+from . import logs
 from .conflicts import retry_on_conflict
 from .operate import edit, requeue
 
@@ -68,12 +69,14 @@ def correct(
 
 
 def _forget_secrets(job: Job, payload_text: str) -> None:
-    """Mask the secrets that were removed from the payload in the errors of the job."""
+    """Mask the secrets that were removed from the payload in the errors and logs of the job."""
     keys = conf.current().secret_keys
     positions = secret_positions(job.task, keys)
     before = Redactor(keys).learn(job.payload_text, keys, positions)
     after = Redactor(keys).learn(payload_text, keys, positions)
-    if not (gone := before.without(after)):
+    gone = before.without(after)
+    logs.payload_changed(job, gone.hide if gone else str)
+    if not gone:
         return
 
     def masked(text: str | None) -> str | None:

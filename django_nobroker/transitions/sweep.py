@@ -27,7 +27,7 @@ from ..output.logs import about
 from ..policies import wait_after
 from ..sql.refusals import reason
 from ..values.failures import Failure
-from . import duplicates, settle, termination
+from . import duplicates, logs, settle, termination
 from .moves import BURY
 
 logger = logging.getLogger("django_nobroker")
@@ -323,9 +323,11 @@ def _delete_outlived(alias: str, past: list[tuple[State, Q]], ids: list[int]) ->
     any_past = reduce(or_, (Q(state=state) & condition for state, condition in past))
     outlived = Job.objects.using(alias).filter(any_past)
     dialect = sql.dialect(connections[alias])
-    return dialect.change_locked(
+    deleted = dialect.change_locked(
         outlived, ids, lambda locked: dialect.delete(outlived, locked), skip_locked=True
     )
+    logs.jobs_deleted(alias, ids)
+    return deleted
 
 
 @lru_cache

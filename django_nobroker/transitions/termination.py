@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 from signal import Signals
+from types import TracebackType
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -66,6 +67,20 @@ def requested(alias: str, jobs: Sequence[Job]) -> dict[tuple[int, int], Request]
         (pk, fence): Request(Signals.__members__.get(str(message).rpartition(" ")[2]), at)
         for pk, fence, message, at in rows.values_list("job_id", "fence", "message", "ended_at")
     }
+
+
+def request_of(job: Job) -> Attempt | None:
+    """Return the request that has ended a cancelled job's last run, if any."""
+    if job.state != State.CANCELLED or not job.leased_by:
+        return None
+    rows = _requests(job._state.db or "").filter(job=job.pk, fence=(job.fence - 1) % FENCE_LIMIT)
+    return next(iter(rows), None)
+
+
+def save_traceback(alias: str, job: Job, traceback: TracebackType) -> None:
+    """Record where a leased job was when it was stopped, if that was requested."""
+    text = Failure.of(Terminated(REASON).with_traceback(traceback)).traceback
+    _requests(alias).filter(job=job.id, fence=job.lease_fence).update(traceback=text)
 
 
 def _requests(alias: str) -> QuerySet[Attempt]:

@@ -6,6 +6,7 @@ may be repeated without harm.
 
 import asyncio
 import json
+import logging
 import urllib.error
 import urllib.request
 from io import BytesIO
@@ -22,6 +23,8 @@ from django_nobroker import Reject
 from django_nobroker.models import Job
 
 from .models import Order, Product, Thumbnail
+
+logger = logging.getLogger(__name__)
 
 MAILS = ("welcome", "confirmation")
 
@@ -42,6 +45,7 @@ def send_mail(job: Job) -> None:
     text = render_to_string(f"shop/mail/{mail}.txt", {"user": user, "order": order})
     subject, body = text.split("\n", 1)
     EmailMessage(subject, body.strip() + "\n", to=[user.email]).send()
+    logger.info("Sent %r to customer %s.", subject, user.pk)
 
 
 def make_thumbnail(job: Job) -> None:
@@ -50,6 +54,7 @@ def make_thumbnail(job: Job) -> None:
     product = Product.objects.filter(pk=job.payload["product"]).first()
     if product is None:
         raise Reject("The product is no longer sold.")
+    logger.info("Reading %s.", product.picture.name)
     try:
         with product.picture.open() as file, Image.open(file) as picture:
             small = ImageOps.exif_transpose(picture).convert("RGB")
@@ -64,6 +69,7 @@ def make_thumbnail(job: Job) -> None:
         width=width,
         defaults={"image": ContentFile(jpeg.getvalue(), f"{product.pk}-{width}.jpg")},
     )
+    logger.info("Saved a thumbnail of %s by %s pixels.", *small.size)
 
 
 async def announce_order(job: Job) -> None:
@@ -72,8 +78,10 @@ async def announce_order(job: Job) -> None:
     if order is None:
         raise Reject("The order was withdrawn.")
     if order.announced_at is None:
+        logger.info("Announcing order %s at %s", order.pk, settings.SHOP_WEBHOOK_URL)
         await asyncio.to_thread(_post, settings.SHOP_WEBHOOK_URL, order.pk)
         await Order.objects.filter(pk=order.pk).aupdate(announced_at=timezone.now())
+    logger.info("The warehouse has accepted order %s.", order.pk)
 
 
 def _post(url: str, order: int) -> None:

@@ -18,6 +18,7 @@ logger = logging.getLogger(__name__)
 def email_users(context: TaskContext, emails: list[str], subject: str, message: str) -> int:
     """Send one mail to many; return to how many."""
     logger.debug("Attempt %s, task result %s.", context.attempt, context.task_result.id)
+    logger.info("Sending %r to %s addresses.", subject, len(emails))
     return send_mail(subject=subject, message=message, from_email=None, recipient_list=emails)
 
 
@@ -26,6 +27,7 @@ def publish_prices() -> None:
     """Write the price list: once for a whole series of edits."""
     lines = [f"{product.name}: {product.price} EUR\n" for product in Product.objects.all()]
     FileSystemStorage(allow_overwrite=True).save("prices.txt", ContentFile("".join(lines).encode()))
+    logger.info("Published %s prices.", len(lines))
 
 
 @task(atomic=True)

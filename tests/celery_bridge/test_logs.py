@@ -5,8 +5,10 @@ from uuid import uuid4
 
 from django.test import TestCase, tag
 
+from django_nobroker import Job
 from django_nobroker.testing import run_due
 from tests.support.bridge import WorkerTestCase
+from tests.support.logs import messages
 
 from .base import BridgeMixin
 
@@ -40,6 +42,14 @@ class WorkerLogTests(WorkerTestCase):
         self.task("complain").delay()
         said = self.worker(None, "--burst").wait()
         self.assertEqual((said.count("The shop is closed."), said.count("Worker stopping")), (1, 1))
+
+    def test_job_log_handler_gets_the_lines_and_celery_still_prints_them(self):
+        self.task("complain").delay()
+        said = self.worker(None, "--burst", "--settings=tests.logs.settings").wait()
+        [[own, tracer]] = messages(Job.objects.get())
+        self.assertEqual((own, said.count(own)), ("The shop is closed.", 1))
+        self.assertIn("succeeded", tracer)
+        self.assertRegex(said, r"complain\[.*\]: The shop is closed")
 
     def test_receiver_that_configures_logging_again_disables_no_logger(self):
         self.app.send_task("greet")

@@ -6,7 +6,7 @@ from django.utils import timezone
 
 from django_nobroker import Batch, Job, Limit, Queue, Rate, Unique, send
 from django_nobroker.clock import Ahead, Now
-from django_nobroker.models import Ticket
+from django_nobroker.models import AttemptLog, Ticket
 from django_nobroker.reports.gates import Gate
 from django_nobroker.reports.states import FILTERS
 from django_nobroker.transitions.gates import controls
@@ -94,6 +94,12 @@ class Backlog:
             enqueue("callback", 1, collect, after=self.batch)
         with Batch() as self.failed:
             enqueue("outage", SIZE // 6, batch=self.failed)
+
+    def log(self):
+        AttemptLog.objects.bulk_create(
+            AttemptLog(job=pk, fence=1, attempt=1, leased_at=created_at, text="[]")
+            for pk, created_at in first("plain", SIZE).values_list("pk", "created_at")
+        )
 
     def admit(self):
         run_rounds()

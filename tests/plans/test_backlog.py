@@ -13,6 +13,7 @@ from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import Ticket
 from django_nobroker.sql.preparing import HAS_CITUS
 from tests.gates.simulation import patch_clock
+from tests.support.logs import store_logs
 from tests.support.preparing import as_worker, needs_preparing
 from tests.support.statements import execute
 from tests.support.work import Quiet
@@ -73,6 +74,8 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
         with as_worker():
             self.assert_reads_at_most(FREQUENT, backlog.work)
         self.assert_reads_at_most(by_default, backlog.call)
+        store_logs(self)
+        backlog.log()
         for work in (backlog.maintain, backlog.monitor, backlog.browse, backlog.operate):
             self.assert_reads_at_most(OCCASIONAL, work)
 

@@ -15,9 +15,10 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, Limit, Queue, Rate, send, sql
 from django_nobroker.api.workers import RemoteWorker
-from django_nobroker.transitions import moves, steps
+from django_nobroker.transitions import correct, moves, steps
 from django_nobroker.transitions.gates import joining
 from tests.support.citus import not_on_citus
+from tests.support.logs import logger, ran, store_logs
 from tests.support.reports import count_attempts
 
 # Values of a query's `commandType` in a parse tree.
@@ -173,3 +174,10 @@ class RefusedFormsTests(TestCase):
     def test_heartbeat_of_an_http_worker(self):
         with self.assertAccepted():
             RemoteWorker("client", "default")._heartbeat(30)
+
+    def test_life_of_a_log(self):
+        store_logs(self)
+        with self.assertAccepted(), self.assertLogs("django_nobroker"):
+            job = ran(lambda job: logger.info("a") or 1 / 0, max_attempts=6)
+            self.assertTrue(correct(job, "2"))
+            Queue().purge()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -17,9 +18,9 @@ from django.urls import NoReverseMatch, URLPattern, path
 from django.utils.text import Truncator
 from django.utils.translation import gettext as _
 
-from ... import transitions
+from ... import log, transitions
 from ...exceptions import QueueError
-from ...models import UNFINISHED
+from ...models import UNFINISHED, Attempt
 from ...output.texts import JobTexts
 from ...reports import causes, gates
 from ...reports.access import may
@@ -27,10 +28,12 @@ from ...reports.errors import LastError, last_tracebacks
 from ...reports.facts import facts
 from ...reports.figures import moment
 from ...reports.graph import Graph
+from ...reports.logs import logs_of
 from ...reports.reasons import reasons, runs_long
 from ...reports.states import Status, matching, status_of
 from ...reports.summaries import MAX_FETCHED, crash_note
 from ...reports.tracebacks import without_worker_frames
+from ...transitions import termination
 from ...values.failures import MAX_TRACEBACK
 from ...values.keys import whole_number_in
 from ..changelist.filters import ROW
@@ -46,6 +49,8 @@ from .timeline import timeline
 
 # The most characters of the arguments that the top of the page shows.
 MAX_CALL = 200
+# Seconds for which a page refreshes after its job's end, if a log or traceback may still be saved.
+LIVE_AFTER_END = 15
 TIMES = ("day", "since", "before")
 
 
@@ -147,7 +152,6 @@ class JobPage(BaseJobPage):
     def _context(self, request: HttpRequest, job: Any) -> dict[str, Any]:
         """Return the template context for a job."""
         now, texts = job.now, JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
-        before = whole_number_in(request.GET.get("before", ""))
 
         def text_url(which: str) -> str:
             return self.address("text", job.pk, which)
@@ -160,7 +164,7 @@ class JobPage(BaseJobPage):
             for operation in job_actions.offered(request, job)
         ]
         return {
-            **_error_context(job, texts, text_url),
+            **_history_context(request, job, texts, text_url),
             "call": _call(job),
             "ended": moment(job.finished_at, now),
             "graph": graphs.drawing(self, graph),
@@ -179,7 +183,6 @@ class JobPage(BaseJobPage):
             "like_url": self.address_of(request, "like", job.pk),
             "result": excerpt(texts.json(job.result or ""), text_url("result")),
             "progress": cells.progress(job.progress, texts.text(job.progress_note)),
-            "timeline": timeline(job, now, texts, text_url, before),
         }
 
     def _facts(
@@ -214,14 +217,35 @@ def _call(job: Any) -> str:
     return f"{name.rpartition('.')[2]}({arguments})" if name else arguments
 
 
-def _error_context(job: Any, texts: JobTexts, text_url: Callable[[str], str]) -> dict[str, Any]:
+def _history_context(
+    request: HttpRequest, job: Any, texts: JobTexts, text_url: Callable[[str], str]
+) -> dict[str, Any]:
+    """Return the last error, the timeline with its logs, and whether these may still change."""
+    before = whole_number_in(request.GET.get("before", ""))
+    logs, stop = logs_of(job, with_secrets=sees_secrets(request)), termination.request_of(job)
+    live_for = LIVE_AFTER_END if logs or stop or log.is_enabled() else -math.inf
+    return {
+        **_error_context(job, texts, text_url, stop if stop and stop.traceback else None),
+        "timeline": timeline(job, job.now, texts, text_url, before, logs),
+        "is_live": not job.finished_at or (job.now - job.finished_at).total_seconds() < live_for,
+    }
+
+
+def _error_context(
+    job: Any, texts: JobTexts, text_url: Callable[[str], str], stop: Attempt | None
+) -> dict[str, Any]:
     """Return the last error, the errors behind it, its line of code and its traceback."""
-    traceback = last_tracebacks(job._state.db, {job.pk: job.last_error}).get(job.pk, "")
-    error = LastError(job.error_class, texts.text(job.last_error or ""), traceback, texts)
+    if stop is None:
+        name, message = job.error_class, job.last_error
+        traceback = last_tracebacks(job._state.db, {job.pk: message}).get(job.pk, "")
+    else:
+        name, message, traceback = stop.error_class, stop.message, stop.traceback or ""
+    error = LastError(name, texts.text(message or ""), traceback, texts)
     frame, shown = error.frame, without_worker_frames(texts.text(traceback))
     return {
         "error": excerpt(error.message, text_url("error")),
-        "error_note": crash_note(job),
+        "error_note": "" if stop else crash_note(job),
+        "was_terminated": stop is not None,
         "behind": [line for line in error.behind if not frame or line != frame.code.strip()],
         "frame": frame,
         # The timeline offers a longer one as a download.

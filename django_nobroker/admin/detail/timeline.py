@@ -1,4 +1,4 @@
-"""A job's timeline, newest first: its start, its end, and a page of failed attempts.
+"""A job's timeline, newest first: its start, its end, and a page of failed attempts and logs.
 
 Only the beginning of long texts is read: a job may have a thousand attempts, and another program
 may have written megabytes into each.
@@ -7,22 +7,34 @@ may have written megabytes into each.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from django.db.models.functions import Left, Length
+from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from ...fields import RawTextField
 from ...models import Attempt, Job, State
-from ...output.texts import JobTexts
+from ...output.texts import JobTexts, printable
 from ...reports.figures import Moment, duration, moment
+from ...reports.logs import Log
 from ...reports.states import Status, status_of
 from .excerpts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10
 # Maps the name of a text to its download URL.
 Address = Callable[[str], str]
+
+
+@dataclass(frozen=True, slots=True)
+class ShownLog:
+    """A log for `job_log.html`. The newest has its own section, to which the timeline links."""
+
+    attempt: int
+    note: str
+    lines: list[tuple[str, str, str, str, int]]
+    is_newest: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +49,7 @@ class TimelineEntry:
     took: str = ""
     message: Excerpt | None = None
     traceback: Excerpt | None = None
+    log: ShownLog | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,18 +59,40 @@ class Timeline:
     recent: list[TimelineEntry]
     first: list[TimelineEntry]
     before: int | None
+    newest_log: ShownLog | None
 
 
 def timeline(
-    job: Job, now: datetime, texts: JobTexts, url: Address, before: int | None
+    job: Job, now: datetime, texts: JobTexts, url: Address, before: int | None, logs: list[Log]
 ) -> Timeline:
     """Return the newest page of a job's timeline, or the page before the fence `before`."""
     found = _attempts(job, before)
-    events = [_failure(attempt, now, texts, url) for attempt in found[:ATTEMPTS]]
+    more = found[ATTEMPTS - 1].fence if len(found) > ATTEMPTS else None
+    shown = {log.fence: _shown(log, is_newest=log is logs[-1]) for log in logs}
+    runs = [
+        (one.fence, replace(_failure(one, now, texts, url), log=shown.get(one.fence)))
+        for one in found[:ATTEMPTS]
+    ]
+    # Runs that didn't fail have no entry yet, except for the job's last lease.
+    for log in logs:
+        is_on_page = (more or 0) <= log.fence and (before is None or log.fence < before)
+        is_last_lease = log is logs[-1] and log.started_at == job.leased_at
+        if is_on_page and not is_last_lease and log.fence not in dict(runs):
+            what = _("Attempt %(number)s ran") % {"number": log.attempt}
+            entry = TimelineEntry(when=moment(log.started_at, now), what=what, log=shown[log.fence])
+            runs.append((log.fence, entry))
+    events = [entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]
     if before is None:
         events = [*_last(job, now), *events]
-    more = found[ATTEMPTS - 1].fence if len(found) > ATTEMPTS else None
-    return Timeline(events, list(_first(job, now)), more)
+    return Timeline(events, list(_first(job, now)), more, shown[logs[-1].fence] if logs else None)
+
+
+def _shown(log: Log, *, is_newest: bool) -> ShownLog:
+    zone, lines = timezone.get_current_timezone(), []
+    for at, level, message, dropped in log.lines:
+        iso = at.astimezone(zone).isoformat(timespec="milliseconds")
+        lines.append((iso, iso[11:19], printable(level), printable(message), dropped))
+    return ShownLog(log.attempt, log.note, lines, is_newest)
 
 
 def _attempts(job: Job, before: int | None) -> list[Attempt]:

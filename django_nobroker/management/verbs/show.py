@@ -14,6 +14,7 @@ from django_nobroker.models import Job
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports import history, reasons, selection
 from django_nobroker.reports.facts import Fact, facts
+from django_nobroker.reports.logs import logs_of
 from django_nobroker.reports.reasons import Wait, WaitReason
 from django_nobroker.reports.states import status_of
 from django_nobroker.reports.summaries import crash_note
@@ -32,7 +33,7 @@ HINTS = {
 class Command(Verb):
     """Find, mask, print."""
 
-    help = "Shows a job's details, its history, and why it is waiting."
+    help = "Shows a job's details, history and logs, and why it is waiting."
 
     def add_options(self, parser: ArgumentParser) -> None:
         parser.add_argument("id", metavar="ID", help="The job's ID or key.")
@@ -83,6 +84,15 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
             }
             for attempt in attempts
         ],
+        "logs": [
+            {
+                "attempt": log.attempt,
+                "started_at": log.started_at,
+                "lines": [line._asdict() for line in log.lines],
+                "note": log.note,
+            }
+            for log in logs_of(job, with_secrets=not texts.keys)
+        ],
     }
 
 
@@ -112,15 +122,35 @@ def lines(known: dict[str, Any], details: list[Fact]) -> Iterator[str]:
             yield from block(name.capitalize(), text)
     if known["error_note"]:
         yield from block("", known["error_note"])
+    yield from history_lines(known)
+
+
+def history_lines(known: dict[str, Any]) -> Iterator[str]:
+    """Yield the job's events, and then its logs and its last failure in the order of time."""
     yield from ("", "History")
     for event in known["events"]:
         name = history.label(event["event"])
         more = "  ".join(filter(None, (event["worker"], event["error_class"])))
         yield f"  {cell(event['at'])}  {name:<9}  {in_a_line(more)}".rstrip()
-    if known["failures"]:
-        last = known["failures"][-1]
-        yield ""
-        yield from block(f"Attempt {last['attempt']} failed", last["traceback"] or last["message"])
+    sections = [(log["started_at"], log_block(log)) for log in known["logs"]]
+    for last in known["failures"][-1:]:
+        text = last["traceback"] or last["message"]
+        sections.append((last["at"], block(f"Attempt {last['attempt']} failed", text)))
+    for _, section in sorted(sections, key=lambda pair: pair[0]):
+        yield from ("", *section)
+
+
+def log_block(log: dict[str, Any]) -> Iterator[str]:
+    """Yield a log. The further lines of a message are indented, so they can't imitate a record."""
+    yield f"Log of attempt {log['attempt']}"
+    if log["note"]:
+        yield f"  {log['note']} Use --secrets to see it."
+    for line in log["lines"]:
+        if dropped := line["dropped_before"]:
+            yield f"  … {dropped:,} line{'' if dropped == 1 else 's'} dropped …"
+        first, *rest = map(in_a_line, line["message"].rstrip("\n").split("\n"))
+        yield f"  {cell(line['at'])}  {cell(line['level']):<8} {first}"
+        yield from (f"      {text}" for text in rest)
 
 
 def block(title: str, text: str | None) -> Iterator[str]:

@@ -8,6 +8,7 @@ from ... import sql, tasks
 from ...transitions import termination
 from ...transitions.operate import CHUNK
 from ..claimed import ClaimedJob, Phase
+from ..execution.timeouts import stack_of
 from .base import MaintenanceTask
 
 
@@ -33,7 +34,8 @@ class Terminate(MaintenanceTask):
             requests = self.db.run(partial(termination.requested, self.context.alias, jobs))
             for claimed in batch:
                 if request := requests.get(claimed.key):
-                    claimed.terminate(request)
+                    # A coroutine's traceback comes with its CancelledError.
+                    claimed.terminate(request, None if claimed.task else stack_of(claimed.thread))
 
 
 class GiveWay(MaintenanceTask):

@@ -1,0 +1,85 @@
+"""A handler and a filter for the LOGGING setting.
+
+Django loads that setting before the apps, so this module must not import models.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+from weakref import WeakSet
+
+if TYPE_CHECKING:
+    from .worker.job_logs import RunLog
+
+__all__ = ["JobFilter", "JobLogHandler"]
+
+current: ContextVar[RunLog | None] = ContextVar("nobroker_log", default=None)
+_OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
+_handlers: WeakSet[JobLogHandler] = WeakSet()
+
+
+class JobLogHandler(logging.Handler):
+    """Stores what a job logs, for its admin page and `nobroker show`. It sends no queries."""
+
+    def __init__(self, level: int | str = logging.NOTSET) -> None:
+        super().__init__(level)
+        _handlers.add(self)
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Filter and emit a record, without a lock: a job may hang while it is formatted."""
+        passed: object = self.filter(record)
+        if passed:
+            self.emit(passed if isinstance(passed, logging.LogRecord) else record)
+        self._print_if_unhandled(record)
+        return bool(passed)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Add a record to the log of the running job, if there is one."""
+        if (log := current.get()) is None or log.job is None:
+            return
+        try:
+            message = str(self.format(record))
+        except Exception as error:
+            template = record.msg if isinstance(record.msg, str) else type(record.msg).__name__
+            place = f"{record.filename}:{record.lineno}"
+            message = f"{template} ({type(error).__name__} while formatting the message at {place})"
+        log.append(record.created, record.levelno, message)
+
+    def _print_if_unhandled(self, record: logging.LogRecord) -> None:
+        """Python prints warnings that reach no handler. Don't let this one count as a handler."""
+        fallback = logging.lastResort
+        if fallback is None or record.levelno < fallback.level:
+            return
+        if not has_other_handlers(logging.getLogger(record.name)):
+            fallback.handle(record)
+
+
+class JobFilter(logging.Filter):
+    """Gives records `job_id`, `queue`, `task`, `attempt` and `worker`, or "-" outside a job."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Add the attributes that the record lacks, and let it pass."""
+        log = current.get()
+        for name, value in ((log.attributes() if log else None) or _OUTSIDE_JOB).items():
+            vars(record).setdefault(name, value)
+        return True
+
+
+def is_enabled() -> bool:
+    """Return whether this process has a JobLogHandler."""
+    return bool(_handlers)
+
+
+def has_other_handlers(logger: logging.Logger) -> bool:
+    """Like `logger.hasHandlers()`, but ignore any JobLogHandler."""
+    return any(not isinstance(handler, JobLogHandler) for handler in handlers_of(logger))
+
+
+def handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+    """Yield the handlers of a logger, and of those that it propagates to."""
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent if logger.propagate else None

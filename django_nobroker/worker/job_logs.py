@@ -1,0 +1,129 @@
+"""Holds what jobs have logged until `maintenance.logs` saves it. Nothing here sends a query."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from contextlib import suppress
+from typing import Any
+
+from ..clock import monotonic
+from ..models import Job
+from ..output.logs import about
+from ..output.texts import received_redactor
+from ..values import log_lines
+from ..values.log_lines import Line, Lines
+
+# The bytes that unsaved logs may take, and that each takes in addition to its text.
+MAX_UNSAVED = 32 * 1024 * 1024
+OVERHEAD = 600
+# The fields of an AttemptLog.
+Row = dict[str, Any]
+
+
+class RunLog:
+    """The lines of one run of a job. Any thread may append to it."""
+
+    # Defaults, kept on the class because many jobs log nothing.
+    _lines: Lines | None = None
+    _checksum: int | None = None
+
+    def __init__(self, job: Job, buffer: LogBuffer) -> None:
+        # None once the run has ended. A thread or a coroutine that it has started may live on.
+        self.job: Job | None = job
+        self._buffer = buffer
+
+    def attributes(self) -> dict[str, object] | None:
+        """Return the job's attributes for a log record, unless the run has ended."""
+        return None if (job := self.job) is None else about(job)
+
+    def append(self, timestamp: float, level: int, message: str) -> None:
+        """Add a line, unless the run has ended."""
+        if os.getpid() != self._buffer.pid:
+            # The job has forked, perhaps while another thread held the lock.
+            return
+        line = Line(round(timestamp, 3), logging.getLevelName(level), log_lines.shortened(message))
+        with self._buffer.lock:
+            if (job := self.job) is None:
+                return
+            if self._lines is None:
+                self._lines, self._leased_at = Lines(), job.leased_at
+            if self._checksum is None and job.holds("payload_text"):
+                self._checksum = log_lines.checksum(job.payload_text)
+            self._lines.append(line)
+            self._buffer.changed.setdefault(self, monotonic())
+
+    def flush(self) -> None:
+        """Pass the lines so far to the buffer. Call it with the buffer's lock."""
+        self._buffer.changed.pop(self, None)
+        if (job := self.job) is None or self._lines is None:
+            return
+        # A record may hold anything, and its failure must not end the worker's thread.
+        with suppress(Exception):
+            lines = self._lines.kept()
+            if job.received_texts:
+                lines = log_lines.masked(lines, received_redactor(job).hide)
+            run = {"job": job.id, "fence": job.lease_fence, "attempt": job.attempts}
+            origin = {"leased_at": self._leased_at, "payload_checksum": self._checksum}
+            self._buffer.put({**run, **origin, "text": log_lines.encode(lines)})
+
+    def close(self, *, keep: bool) -> None:
+        """End the run, and have its lines saved if `keep` is true."""
+        if self._lines is None:
+            self.job = None
+            return
+        with self._buffer.lock:
+            if not keep:
+                self._lines = None
+            self.flush()
+            self.job = self._lines = None
+
+
+class LogBuffer:
+    """The unsaved logs of a worker. When it is full, the oldest are dropped."""
+
+    def __init__(self) -> None:
+        # Reentrant, because signal handlers and finalizers may log.
+        self.lock = threading.RLock()
+        self.pid = os.getpid()
+        # The runs that have new lines, and since when.
+        self.changed: dict[RunLog, float] = {}
+        self.dropped = 0
+        self._rows: dict[tuple[int, int], Row] = {}
+        self._size = 0
+
+    def put(self, row: Row) -> None:
+        """Add a log, in place of its earlier version. Call it with the lock."""
+        self._remove(key := (row["job"], row["fence"]))
+        self._rows[key] = row
+        self._size += size_of(row)
+        while self._size > MAX_UNSAVED:
+            self._remove(next(iter(self._rows)))
+            self.dropped += 1
+
+    def unsaved(self, age: float) -> list[Row]:
+        """Return the logs of ended runs, and of those with lines unsaved for `age` seconds."""
+        for log, since in self.changed.copy().items():
+            if monotonic() - since >= age:
+                with self.lock:
+                    log.flush()
+        with self.lock:
+            return list(self._rows.values())
+
+    def discard(self, rows: list[Row]) -> None:
+        """Remove these logs, unless they have changed since."""
+        with self.lock:
+            for row in rows:
+                if self._rows.get(key := (row["job"], row["fence"])) is row:
+                    self._remove(key)
+
+    def _remove(self, key: tuple[int, int]) -> None:
+        if row := self._rows.pop(key, None):
+            self._size -= size_of(row)
+
+
+def size_of(row: Row) -> int:
+    """Return roughly how many bytes a log takes."""
+    return sys.getsizeof(row["text"]) + OVERHEAD

@@ -1,0 +1,34 @@
+"""Jobs that log."""
+
+import asyncio
+import time
+
+from asgiref.sync import sync_to_async
+from django.db import transaction
+
+from django_nobroker import task
+from tests.support import DEADLINE
+from tests.support.logs import logger
+
+
+@task
+def count(name):
+    logger.info("%s 1", name)
+    time.sleep(0.01)
+    with transaction.atomic():
+        transaction.on_commit(lambda: logger.info("%s 2", name))
+    asyncio.run(asyncio.to_thread(logger.info, "%s 3", name))
+
+
+@task
+async def count_async(name):
+    logger.info("%s 1", name)
+    await asyncio.sleep(0.01)
+    await sync_to_async(logger.info)("%s 2", name)
+    await asyncio.to_thread(logger.info, "%s 3", name)
+
+
+@task(max_attempts=1)
+def hang():
+    logger.warning("Calling the bank.")
+    time.sleep(DEADLINE)

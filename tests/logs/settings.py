@@ -1,0 +1,10 @@
+"""Settings of workers whose only log handler is a JobLogHandler on the root logger."""
+
+from tests.concurrency.settings import *  # noqa: F403
+
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"job": {"class": "django_nobroker.log.JobLogHandler"}},
+    "root": {"handlers": ["job"], "level": "INFO"},
+}
