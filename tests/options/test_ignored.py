@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 from django.core.checks import run_checks
 from django.db.models import Case, F, Q, Value, When
+from django.http import QueryDict
 from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import BackoffPolicy, Job, Queue, policy, task
@@ -12,6 +13,7 @@ from django_nobroker.backend import NAME, NobrokerBackend
 from django_nobroker.models import DeadLetter, State
 from django_nobroker.policies import policy_of
 from django_nobroker.testing import enqueued
+from tests.task_samples import echo
 
 
 class OwnBackoff(BackoffPolicy): ...
@@ -42,6 +44,15 @@ class WarningTests(TestCase):
         for one, text in zip(caught, texts, strict=True):
             self.assertIn(text, str(one.message))
             self.assertEqual(one.filename, __file__)
+
+    def test_query_dict_warns_only_if_it_loses_a_value(self):
+        form = QueryDict("users=11&users=12")
+        for value in (form, {"forms": [form]}):
+            with self.warns("last value of each key in a QueryDict"):
+                echo.enqueue(value)
+        with self.warns():
+            for value in (QueryDict("users=11"), form.dict(), dict(form.lists())):
+                echo.enqueue(value)
 
     def test_cut_backoff_warns_once_and_stays(self):
         self.addCleanup(vars(sample).clear)
