@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.utils import timezone, translation
 
 if TYPE_CHECKING:
@@ -27,7 +28,9 @@ class LocaleMiddleware:
     def run(self, job: Job) -> Iterator[None]:
         with ExitStack() as stack:
             if "language" in job.metadata:
-                stack.enter_context(translation.override(job.metadata["language"]))
+                # No language is active during `migrate`.
+                language = job.metadata["language"] or settings.LANGUAGE_CODE
+                stack.enter_context(translation.override(language))
             zone = job.metadata.get("timezone")
             if isinstance(zone, int):
                 zone = timezone.get_fixed_timezone(zone)

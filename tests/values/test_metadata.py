@@ -96,6 +96,12 @@ class MetadataTests(TestCase):
 
 @override_settings(NOBROKER={"MIDDLEWARE": ["django_nobroker.middleware.LocaleMiddleware"]})
 class LocaleTests(TestCase):
+    def test_job_from_a_migration_gets_the_default_language(self):
+        with translation.override(None):
+            Queue().enqueue(1)
+        with self.settings(LANGUAGE_CODE="de"), LocaleMiddleware().run(Queue().lease_one()):
+            self.assertEqual(translation.gettext("Monday"), "Montag")
+
     def test_language_and_time_zone_are_restored(self):
         zones = [("Asia/Tokyo", 540), (timezone.get_fixed_timezone(-90), -90), (UTC, 0)]
         for zone, minutes in zones:
