@@ -76,7 +76,9 @@ def separate(apps, schema_editor):
     schema_editor.execute(f'ALTER TABLE "nobroker_job" DROP CONSTRAINT IF EXISTS {NAME}')
     for check in checks_of(job):
         schema_editor.execute(f'ALTER TABLE "nobroker_job" DROP CONSTRAINT IF EXISTS {check.name}')
-        schema_editor.execute(f"{check.create_sql(job, schema_editor)} NOT VALID", None)
+        # Not create_sql(), which is several statements on some third-party backends.
+        definition = check.constraint_sql(job, schema_editor)
+        schema_editor.execute(f'ALTER TABLE "nobroker_job" ADD {definition} NOT VALID', None)
     schema_editor.execute(f"DROP FUNCTION IF EXISTS {NAME}({PARAMETERS})")
 
 
