@@ -68,6 +68,14 @@ class CsvTests(SimpleTestCase):
                 self.assertEqual(read(content), JOBS)
         self.assertEqual(read(CLEAN.encode("cp1252"), encoding="cp1252"), JOBS)
 
+    def test_row_numbers_of_pandas_and_r_are_skipped_with_a_note(self):
+        for content in (
+            ",id,city,price\n0,1,Köln,12.5\n7,2,Bonn,3\n",
+            '"","id","city","price"\n"1",1,"Köln",12.5\n"2",2,"Bonn",3\n',
+        ):
+            self.assertEqual(read(content), JOBS)
+            self.assertIn("Skipped column 1", *notes(content))
+
     def test_separator_at_the_end_of_every_row_is_ignored(self):
         rows = "1,Köln,12.5,\n2,Bonn,3,\n"
         self.assertEqual(read("id,city,price\n" + rows), JOBS)
@@ -120,6 +128,10 @@ class CsvTests(SimpleTestCase):
             ("id;n\n1;-1,5\n", {}, -1.5),
             ("id,n\n1,1.25E+03\n", {}, 1250),
             ("id,n\n1,1E5\n", {}, "1E5"),
+            ("id,n\n1,12e3\n", {}, "12e3"),
+            ("id,n\n1,5e-05\n", {}, 0.00005),
+            ("id,n\n1,2.5e-7\n", {}, 2.5e-7),
+            ("id,n\n1,1e+999\n", {}, "1e+999"),
         ):
             with self.subTest(rows, **options):
                 self.assertEqual(read(rows, **options)[0]["n"], value)
@@ -140,6 +152,7 @@ class CsvTests(SimpleTestCase):
             ("1,2\n3,4\n", "Line 1", "'1'", "header"),
             ("id,id\n3,4\n", "Line 1", "'id'"),
             ("id,n,\n3,4,5\n", "Line 1", "no name"),
+            (",id,n\nAnn,4,5\n", "Line 1", "no name"),
             ('id,n\n1,"open\n2,3\n', "Line 2"),
             (CLEAN.encode("cp1252"), "Line 2", "--encoding"),
         ):

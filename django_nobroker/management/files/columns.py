@@ -24,8 +24,8 @@ MAX_FLOAT_LENGTH = 24
 # Integers with a leading zero also stay strings.
 WHOLE = r"-?(?:0|[1-9]\d*)"
 GROUPED = r"-?[1-9]\d{{0,2}}(?:{0}\d{{3}})+"
-# Only the exponent form of spreadsheets (1E+05); 1E5 stays a string.
-POWER = r"(?:E[+-]\d\d)?"
+# An exponent needs its sign, as in 1E+05 or 5e-05. 12e3 may be a code, and stays a string.
+POWER = r"(?:[Ee][+-]\d{1,3})?"
 # By decimal separator.
 NUMBERS = {
     ".": re.compile(rf"(?:{WHOLE}|{GROUPED.format(',')})(?:\.\d+)?{POWER}\Z", re.ASCII),

@@ -215,11 +215,20 @@ class Sheet:
                     column.add(Cell(line, text))
         for number, column in enumerate(self.columns, 1):
             if not column.name and not column.is_empty:
-                raise self._bad_names(f"column {number} has values but no name")
+                self._skip_row_numbers(number, column)
             if self._options.is_text or column.name in self._options.text_columns:
                 column.decimals, column.non_number = set(), None
         choose_formats(self.columns, self._separator, self._options.decimal)
         self.notes += [note for column in self.columns if (note := column.note())]
+
+    def _skip_row_numbers(self, number: int, unnamed: Column) -> None:
+        """Accept the column that pandas and R write first. Refuse any other without a name."""
+        if number > 1 or unnamed.type != "number" or unnamed.non_integer:
+            raise self._bad_names(f"column {number} has values but no name")
+        self.notes.append(
+            "Skipped column 1, which has no name and seems to hold row numbers. To keep it, name "
+            "all columns with --header and --columns."
+        )
 
     def _below_header(self) -> Iterator[Row]:
         return (row for row in _rows(self._text, self._separator) if row.line > self._header.line)
