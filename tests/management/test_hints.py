@@ -1,5 +1,6 @@
 """Commands say what has happened, or what is missing."""
 
+import json
 import re
 import sys
 from io import StringIO
@@ -71,11 +72,19 @@ class HintTests(TestCase):
 
 
 @tag("any-database")
-class DebugWorkerTests(TransactionTestCase):
-    def test_worker_with_debug_mentions_reload(self):
+class WorkerStartTests(TransactionTestCase):
+    def output(self, **changes):
         env = environment() | {
             "DJANGO_SETTINGS_MODULE": "tests.concurrency.settings",
-            "NOBROKER_TEST_CHANGES": '{"DEBUG": true}',
+            "NOBROKER_TEST_CHANGES": json.dumps(changes),
         }
-        said = finish(spawn("-m", "django", "nobroker_work", "--burst", env=env))
-        self.assertIn("pass --reload", said)
+        return finish(spawn("-m", "django", "nobroker_work", "--burst", env=env))
+
+    def test_worker_with_debug_mentions_reload(self):
+        self.assertIn("pass --reload", self.output(DEBUG=True))
+
+    def test_worker_says_that_a_short_retention_is_in_seconds(self):
+        queues = {"mail": {"KEEP_DEAD": 30}, "noise": {"KEEP_DONE": 0, "KEEP_DEAD": 60}}
+        said = self.output(NOBROKER={"KEEP_DONE": 7, "QUEUES": queues})
+        named = re.findall(r"(KEEP_.*) is in seconds", said)
+        self.assertEqual(named, ["KEEP_DONE", "KEEP_DEAD of queue mail"])
