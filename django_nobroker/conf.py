@@ -113,6 +113,11 @@ class Settings:
         """Return the options of a queue: its own, or the project's."""
         return self.queues.get(queue, self.defaults)
 
+    @property
+    def handlers(self) -> set[str]:
+        """The HANDLER settings of all queues."""
+        return {one.handler for one in (self.defaults, *self.queues.values()) if one.handler}
+
     def task_or_handler(self, task: str, queue: str) -> str:
         """Return what runs a job: its task, the HANDLER of its queue, or ""."""
         return task or self.options(queue).handler or ""

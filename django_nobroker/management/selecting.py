@@ -12,7 +12,7 @@ from django.db.models import Max, Q
 
 from django_nobroker.models import Batch, Job, JobQuerySet
 from django_nobroker.models.membership import Among
-from django_nobroker.reports import batches, causes, search, selection, states, stats
+from django_nobroker.reports import batches, causes, search, selection, states, stats, task_jobs
 
 from .base import Verb, cell, counted
 from .database import BAD_USAGE
@@ -64,24 +64,35 @@ def select(
 
 def _hints(alias: str, options: dict[str, Any], text: str | None) -> Iterator[str]:
     """Yield the spellings or the command that may find what the exact filters have not."""
-    for column in ("task", "subject"):
-        given = options[column]
-        if not given or Job.objects.using(alias).filter(**{column: given}).exists():
-            continue
-        names = search.full_names(alias, column, given, MOST_SUGGESTED)
-        spellings = " or ".join(f"--{column} {shlex.quote(name)}" for name in names)
-        advice = spellings or _search_command(options, given)
-        yield f"No job has exactly the {column} {given!r}. Try {advice}."
+    if (task := options["task"]) and task not in (known := task_jobs.known_names(alias)):
+        names = sorted(name for name in known if f".{name}".lower().endswith(f".{task}".lower()))
+        advice = _spellings("task", names) or _search_command(options, task)
+        yield f"No recent job has exactly the task {task!r}. Try {advice}."
+    jobs = Job.objects.using(alias)
+    if (subject := options["subject"]) and not jobs.filter(subject=subject).exists():
+        names = search.full_names(alias, "subject", subject, MOST_SUGGESTED)
+        other_ways = f"the form app.model:pk, or {_search_command(options, subject)}"
+        advice = _spellings("subject", names) or other_ways
+        yield f"No job has exactly the subject {subject!r}. Try {advice}."
     if text:
         yield (
-            "Here --search covers only the arguments and the last error. For IDs, keys, subjects, "
-            f"tasks and earlier errors, use {_search_command(options, text, '--state', 'dead')}."
+            "Here --search covers only the arguments and the last error. For subjects, tasks and "
+            f"earlier errors, use {_search_command(options, text, '--state', 'dead')}. For a job's "
+            f"ID or job_id, use {_command(options, 'show', text)}."
         )
 
 
+def _spellings(option: str, names: list[str]) -> str:
+    return " or ".join(f"--{option} {shlex.quote(name)}" for name in names[:MOST_SUGGESTED])
+
+
 def _search_command(options: dict[str, Any], text: str, *more: str) -> str:
+    return _command(options, "list", *more, "--search", text)
+
+
+def _command(options: dict[str, Any], verb: str, *args: str) -> str:
     database = ["--database", options["database"]] if options["database"] else []
-    return f"`{shlex.join(['nobroker', 'list', *database, *more, '--search', text])}`"
+    return f"`{shlex.join(['nobroker', verb, *database, *args])}`"
 
 
 def chosen_jobs(

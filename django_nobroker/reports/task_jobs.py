@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from django.db.models import Count, Q, Value
 
 from .. import conf
-from ..models import Job, JobQuerySet, State
+from ..models import Job, JobQuerySet, State, TaskTotal
 from .selection import select
 from .states import CONDITIONS, Status, stored_as
 
@@ -23,6 +23,8 @@ COUNTED = {
     State.LEASED: (Status.RUNNING,),
     State.DEAD: (Status.DEAD,),
 }
+# The newest N jobs are searched for tasks that no worker has counted yet.
+RECENT_JOBS = 1000
 
 
 class JobCounts(NamedTuple):
@@ -61,6 +63,13 @@ def slowest(
         if start and name_of(name, queue) == task
     )
     return {pk: seconds for seconds, pk in nlargest(most, times)}
+
+
+def known_names(alias: str) -> set[str]:
+    """Return the names of the tasks that have run, or that one of the newest jobs has."""
+    counted = set(TaskTotal.objects.using(alias).values_list("name", flat=True))
+    newest = Job.objects.using(alias).order_by("-pk").values_list("task", flat=True)[:RECENT_JOBS]
+    return (counted - conf.current().handlers).union(newest) - {"", TaskTotal.OTHERS}
 
 
 def _newest(alias: str, state: str, limit: int | None) -> Q:

@@ -7,6 +7,7 @@ from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.reports import search
 from tests.support.commands import VerbCase, as_json, dead, nobroker
+from tests.support.reports import count_attempts
 
 
 def warnings_of(*args):
@@ -24,6 +25,7 @@ class SearchTests(VerbCase):
             for option, part, hint in (
                 ("--task", "pay", "Try --task shop.pay."),
                 ("--subject", "4711", "Try --subject auth.user:4711."),
+                ("--subject", "7", "the form app.model:pk"),
                 ("--task", "a b", "`nobroker list --search 'a b'`"),
             ):
                 with self.subTest(verb=verb, part=part):
@@ -31,7 +33,13 @@ class SearchTests(VerbCase):
         for word in ("pay", "4711"):
             said = warnings_of("dlq", "--requeue", "--search", word, "--yes")
             self.assertIn(f"nobroker list --state dead --search {word}", said)
+            self.assertIn(f"nobroker show {word}", said)
         self.assertCountEqual(Job.objects.values(), before)
+
+    def test_hint_takes_task_names_from_the_counters(self):
+        count_attempts("shop.pay", done=[1])
+        self.assertIn("Try --task shop.pay.", warnings_of("dlq", "--task", "pay"))
+        self.assertEqual(warnings_of("dlq", "--task", "shop.pay"), "")
 
     def test_correct_name_gets_no_hint(self):
         Queue().enqueue({}, subject="order:7")
