@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
@@ -122,7 +122,14 @@ def _task_finished(event: Event, read: Callable[[Event], Any]) -> Callable[[], o
         results.finish(result, finished_at, event.outcome.values["result"])
     elif (result := read(event)) is None:
         return None
-    return partial(send_signal, task_finished, result)
+    return partial(_send_finished, job, result)
+
+
+def _send_finished(job: Job, result: Any) -> None:
+    with ExitStack() as stack:
+        for variable, value in job.signal_variables.items():
+            stack.callback(variable.reset, variable.set(value))
+        send_signal(task_finished, result)
 
 
 @contextmanager

@@ -1,9 +1,11 @@
 """Django's signals of tasks, as a worker sends them."""
 
 import logging
+from contextvars import ContextVar
 from logging.handlers import BufferingHandler
 from unittest import mock, skipUnless
 
+from asgiref.local import Local
 from django.contrib.auth.models import Group
 from django.db import (
     IntegrityError,
@@ -45,6 +47,26 @@ class SignalMixin(Quiet):
             signal.connect(receive, weak=False)
             self.addCleanup(signal.disconnect, receive)
         return heard
+
+    def test_task_finished_sees_the_variables_that_task_started_has_set(self):
+        variable, local, seen = ContextVar("task", default=None), Local(), []
+        named, unnamed = samples.add.enqueue(1), samples.add.enqueue(2)
+        failed = samples.add.enqueue("a", 1)
+        Job.objects.update(max_attempts=1)
+
+        def bind(task_result, **kwargs):
+            local.client = object()
+            if task_result.id != unnamed.id:
+                variable.set(task_result.id)
+
+        def read(**kwargs):
+            seen.append((variable.get(), hasattr(local, "client")))
+
+        for signal, receiver in ((signals.task_started, bind), (signals.task_finished, read)):
+            signal.connect(receiver)
+            self.addCleanup(signal.disconnect, receiver)
+        drain()
+        self.assertCountEqual(seen, [(named.id, False), (None, False), (failed.id, False)])
 
     def test_task_result_is_built_only_for_receivers_or_logs(self):
         log = logging.getLogger(FRAMEWORK)

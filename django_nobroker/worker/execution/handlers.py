@@ -12,13 +12,14 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.db import Error, connections
 
-from ... import conf, sql, tasks
+from ... import compat, conf, sql, tasks
 from ...clock import monotonic
 from ...exceptions import HandlerNotFound, NotATask, QueueError, SerializationError, UnknownTask
 from ...gates import FOR_PAYLOADS
@@ -267,7 +268,9 @@ class TaskHandler(Handler):
         except Error:
             claimed.fault = Fault.CONFLICT
             raise
+        before = copy_context()
         send_signal(task_started, result)
+        claimed.job.signal_variables = compat.variables_set_since(before)
 
     def stored(self, claimed: ClaimedJob, value: Any) -> str:
         """Return what the task returned, as JSON; raise TypeError or ValueError if it cannot be."""
