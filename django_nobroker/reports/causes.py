@@ -60,7 +60,8 @@ _VALUE = "|".join(
 _NAME = rf"""(?<=['"])\w[^{_ENDS}]*+(?=['"])|[\w-]++\.\w[^{_ENDS}]*+"""
 # The class of a wrapped error, such as Http404, is never variable.
 _START = rf"(?:(?<![^{_ENDS}])|(?=/))(?!(?<=\n)[A-Z]\w*+:)"
-_VARIABLE = re.compile(f"{_START}(?:({_VALUE})|({_NAME}))")
+# Compiled at its first use: its wide character ranges would slow the start of every process.
+_VARIABLE = f"{_START}(?:({_VALUE})|({_NAME}))"
 # A status, an errno or an exit code.
 _CODE = re.compile(r"[^\d/@]*+\d{1,3}\W*")
 _HTTP_ERROR = re.compile(r"\D*+[45]\d\d\W*")
@@ -209,7 +210,7 @@ def estimate(found: int, read: int, total: int) -> int:
 
 
 def _split(line: str) -> _Parts:
-    found = _VARIABLE.split(line)[: 3 * MOST_VARIABLES + 1]
+    found = re.split(_VARIABLE, line)[: 3 * MOST_VARIABLES + 1]
     values, names = found[1::3], found[2::3]
     words = [value or name for value, name in zip(values, names, strict=True)]
     marks = "".join([_BLANK if value else _BLANK_NAME for value in values])
