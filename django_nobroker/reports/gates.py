@@ -268,7 +268,8 @@ def why_blocked(job: Job, now: datetime) -> str:
         )
         if slot := reserved.order_by("check_at").first():
             next_slot = _("The next slot is free %s.") % Moment(slot.check_at, now).away
-            return f"{_('Waiting for %s.') % rule(ticket)} {_place_in_line(ticket) or next_slot}"
+            waiting = _("Waiting for %s.") % rule(ticket)
+            return f"{waiting} {_place_in_line(ticket) or next_slot}"
     return "" if job.due_at > now else _("Waiting for a worker to admit it.")
 
 
