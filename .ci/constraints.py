@@ -7,7 +7,7 @@ from pathlib import Path
 from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parent.parent
-GROUPS = ("browser", "docs", "lint", "tests", "tools")
+GROUPS = ("browser", "docs", "lint", "packages", "tests", "tools")
 HEADER = """\
 # The newest versions that the demo, the tests and tox may install. Renew with `tox -e constraints`.
 # They are upper bounds, so that an older Python or a mirror that lags can use an earlier version.
