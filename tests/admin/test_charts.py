@@ -42,7 +42,7 @@ class ChartTests(SimpleTestCase):
 
     def test_bars_are_stacked(self):
         chart, drawing = self.drawn(charts.bars, [10, 0, 40], [5, 5, 10])
-        self.assertEqual(chart.top, "50")
+        self.assertEqual(chart.levels[0], "50")
         below, above = self.paths(drawing)
         self.assertEqual(below, "M0 100.0v-20.0h9V100.0zM20 100.0v-80.0h9V100.0z")
         self.assertEqual(
@@ -51,17 +51,17 @@ class ChartTests(SimpleTestCase):
 
     def test_line_has_gaps_for_missing_values(self):
         chart, drawing = self.drawn(charts.steps, [0.5, None, 1.0, 2.0])
-        self.assertEqual(chart.top, "2 s")
+        self.assertEqual(chart.levels[0], "2 s")
         self.assertEqual(self.paths(drawing), ["M0 75.0h10 M20 50.0h10 V0.0h10"])
 
     def test_outlier_is_cut_off_and_named(self):
         chart, drawing = self.drawn(charts.steps, [1, 7200, 3])
-        self.assertEqual(chart.top, "5 s (a peak of 2 h 0 min is cut off)")
+        self.assertEqual((chart.levels[0], chart.note), ("5 s", "A peak of 2 h 0 min is cut off."))
         self.assertEqual(self.paths(drawing), ["M0 80.0h10 V0.0h10 V40.0h10"])
 
     def test_slow_period_is_drawn_in_full(self):
         chart, _ = self.drawn(charts.steps, [1] * 45 + [20] * 3)
-        self.assertEqual(chart.top, "20 s")
+        self.assertEqual(chart.levels[0], "20 s")
 
     def test_each_step_has_a_tooltip_with_its_values(self):
         _, drawing = self.drawn(charts.bars, [1000, 2])
@@ -81,4 +81,21 @@ class ChartTests(SimpleTestCase):
     def test_axis_maximum_is_a_round_number(self):
         for value, top in ((0, "1"), (1, "1"), (3, "5"), (7, "10"), (1001, "2,000")):
             chart, _ = self.drawn(charts.bars, [value])
-            self.assertEqual(chart.top, top)
+            self.assertEqual(chart.levels[0], top)
+
+    def test_levels_are_whole_jobs_and_round_times(self):
+        for make, value, levels in (
+            (charts.bars, 1, ["1", "0"]),
+            (charts.bars, 4, ["5", "4", "3", "2", "1", "0"]),
+            (charts.steps, 0.9, ["1 s", "500 ms", "0"]),
+            (charts.steps, 90, ["2 min 0 s", "1 min 0 s", "0"]),
+        ):
+            self.assertEqual(self.drawn(make, [value])[0].levels, levels)
+
+    def test_ticks_stand_at_round_times_or_days(self):
+        minutes = [f"12:{minute:02}" for minute in range(7, 57)]
+        days = [f"Jan {day} {hour:02}:30" for day in range(1, 7) for hour in range(0, 24, 3)]
+        self.assertEqual(
+            charts.bars("", minutes, []).ticks[:2], [("6.0%", "12:10"), ("26.0%", "12:20")]
+        )
+        self.assertEqual(charts.bars("", days, []).ticks[3], ("50.0%", "Jan 4"))

@@ -1,13 +1,14 @@
 """Charts as inline SVG, from numbers alone.
 
 Labels are untrusted and escaped. Colours come from `nobroker/charts.css`, so they follow the theme
-and work under a strict Content-Security-Policy. Text stays outside the SVG so that it is not
+and work under a strict Content-Security-Policy. Text stays outside the drawing so that it is not
 scaled.
 """
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -22,8 +23,9 @@ SPARK_STEP = 4
 # In viewBox units; the SVG stretches to fit its container.
 HEIGHT = 100
 STEP = 10
-# Number of labels on the time axis.
-TICKS = 4
+# The most labels on the time axis, and the minutes that may lie between them.
+TICKS = 6
+TICK_MINUTES = (1, 2, 5, 10, 15, 30, 60, 120, 240, 360, 720, 1440)
 # A value is an outlier if it is over N times as large as every other in its series.
 OUTLIER = 10
 
@@ -43,10 +45,12 @@ class Chart:
 
     title: str
     drawing: SafeString
-    # The label of the y-axis maximum.
-    top: str
+    # The labels of the y-axis, from the top down to zero.
+    levels: Sequence[str]
     series: Sequence[Series]
-    ticks: Sequence[str]
+    # The position of each label on the time axis, as a percentage, and its text.
+    ticks: Sequence[tuple[str, str]]
+    note: str = ""
 
 
 def sparkline(values: Sequence[float], label: str) -> SafeString:
@@ -88,13 +92,14 @@ def steps(
     A single outlier is cut off at the top, or it would flatten the rest of the chart.
     """
     known = [sorted(filter(None, one.values)) or [0.0] for one in series]
-    top = _round_up(max(map(_highest_drawn, known)))
+    highest = max(map(_highest_drawn, known))
+    unit = max(one for one in (1, figures.MINUTE, figures.HOUR) if one <= max(1, highest * 1.2))
+    top = unit * _round_up(highest / unit)
     paths = [" ".join(_line(one.values, HEIGHT / top)) for one in series]
     chart = _chart(title, labels, series, paths, top, figures.duration, urls)
-    if _round_up(peak := max(values[-1] for values in known) or top) <= top:
+    if (peak := max(values[-1] for values in known)) <= top * (1 + 1e-9):
         return chart
-    params = {"top": chart.top, "peak": figures.duration(peak)}
-    return replace(chart, top=_("%(top)s (a peak of %(peak)s is cut off)") % params)
+    return replace(chart, note=_("A peak of %s is cut off.") % figures.duration(peak))
 
 
 def _highest_drawn(values: Sequence[float]) -> float:
@@ -119,13 +124,17 @@ def _chart(
         words = [f"{name} {format_value(value)}" for name, value in values if value is not None]
         text = f"{label}: {', '.join(words) or '–'}"
         tooltips.append(_column(place, text, urls[place] if urls else ""))
+    # Half of an odd count would be a fraction of a job.
+    parts = int(top) if top in (1, 5) and format_value is figures.number else 2
+    rules = ((HEIGHT * part // parts,) for part in range(parts))
     drawing = format_html(
         '<svg class="nobroker-chart" role="{}" viewBox="0 0 {} {}" preserveAspectRatio="none">'
-        "<title>{}</title>{}{}</svg>",
+        "<title>{}</title>{}{}{}</svg>",
         "group" if urls else "img",
         max(1, len(labels)) * STEP,
         HEIGHT,
         title,
+        format_html_join("", '<line x2="100%" y1="{0}" y2="{0}"/>', rules),
         format_html_join(
             "",
             '<path class="nobroker-{}" d="{}"/>',
@@ -133,9 +142,28 @@ def _chart(
         ),
         format_html_join("", "{}", zip(tooltips)),
     )
-    count = min(TICKS, len(labels))
-    ticks = [labels[len(labels) * tick // count] for tick in range(count)]
-    return Chart(title, drawing, format_value(top), series, ticks)
+    levels = [format_value(top * part / parts) for part in range(parts, 0, -1)]
+    return Chart(title, drawing, [*levels, "0"], series, _ticks(labels))
+
+
+def _ticks(labels: Sequence[str]) -> list[tuple[str, str]]:
+    """Choose round times from labels such as "03:15" or "Jan 31 03:15 CET"."""
+    times = {
+        at: one for at, text in enumerate(labels) if (one := re.search(r"(\d\d):(\d\d)", text))
+    }
+    places = list(range(len(labels)))
+    for every in TICK_MINUTES:
+        found = [
+            at for at, time in times.items() if (int(time[1]) * 60 + int(time[2])) % every == 0
+        ]
+        if len(places) > TICKS and len(found) > 2:
+            places = found
+    places = places[:: math.ceil(len(places) / TICKS) or 1]
+    # A label has room for either the day or the time.
+    texts = [labels[at][: times[at].start()].strip() if at in times else "" for at in places]
+    if not all(texts) or len(set(texts)) < len(texts):
+        texts = [times[at][0] if at in times else labels[at] for at in places]
+    return [(f"{at / len(labels):.1%}", text) for at, text in zip(places, texts, strict=True)]
 
 
 def _column(place: int, text: str, url: str) -> SafeString:

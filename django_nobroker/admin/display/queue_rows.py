@@ -97,36 +97,27 @@ def _paused(control: QueueControl) -> str:
     return _("Paused since %(since)s.") % params
 
 
+def failure_series(steps: Sequence[Any]) -> list[Series]:
+    """Split the failed attempts of a queue or task by what became of their jobs."""
+    return [
+        Series(_("retried"), "failed", [max(0, step.failed - step.dead) for step in steps]),
+        Series(_("dead"), "dead", [step.dead for step in steps]),
+    ]
+
+
 def charted(name: str, steps: Sequence[Activity]) -> Period:
     """Return the charts of a period, and their data as a table, newest first."""
     labels = [figures.clock(step.begins) for step in steps]
-    again = [max(0, step.failed - step.dead) for step in steps]
-
-    def series(title: str, style: str, values: Sequence[Any]) -> Series:
-        return Series(title, style, values)
-
+    done = Series(_("done"), "done", [step.done for step in steps])
+    wait = Series(_("wait time"), "run", [step.mean_wait for step in steps])
+    run = Series(_("run time"), "run", [step.mean_run for step in steps])
     return Period(
         name,
         [
-            charts.bars(
-                _("Jobs done"), labels, [series(_("done"), "done", [s.done for s in steps])]
-            ),
-            charts.bars(
-                _("Failed attempts"),
-                labels,
-                [
-                    series(_("retried"), "failed", again),
-                    series(_("dead"), "dead", [s.dead for s in steps]),
-                ],
-            ),
-            charts.steps(
-                _("Average times"),
-                labels,
-                [
-                    series(_("wait time"), "wait", [s.mean_wait for s in steps]),
-                    series(_("run time"), "run", [s.mean_run for s in steps]),
-                ],
-            ),
+            charts.bars(_("Jobs done"), labels, [done]),
+            charts.bars(_("Failed attempts"), labels, failure_series(steps)),
+            charts.steps(_("Average wait"), labels, [wait]),
+            charts.steps(_("Average run time"), labels, [run]),
         ],
         [
             [

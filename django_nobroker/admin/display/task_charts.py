@@ -14,6 +14,7 @@ from ...reports.figures import duration, number
 from ...values.task_counts import TaskCounts
 from . import cells, charts
 from .charts import Series
+from .queue_rows import failure_series
 
 
 class Interval(NamedTuple):
@@ -31,10 +32,7 @@ def charted(intervals: Sequence[Interval]) -> dict[str, Any]:
     labels, counts = _labels(intervals), [one.counts for one in intervals]
     done_urls = [one.done_url for one in intervals]
     done = [Series(_("done"), "done", [one.done for one in counts])]
-    failed = [
-        Series(_("retried"), "failed", [one.failed - one.dead for one in counts]),
-        Series(_("dead"), "dead", [one.dead for one in counts]),
-    ]
+    failed = failure_series(counts)
     times = [
         Series(_("median"), "run", [one.run_time(50) for one in counts]),
         Series(_("95th percentile"), "wait", [one.run_time(95) for one in counts]),
