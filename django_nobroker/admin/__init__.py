@@ -15,6 +15,7 @@ from .batches import BatchAdmin
 from .dead_letters import DeadLetterAdmin
 from .jobs import JobAdmin
 from .keys import KeyAdmin
+from .overview import OverviewAdmin
 from .queues import QueueControlAdmin
 from .schedules import ScheduleAdmin
 from .subjects import RelatedJobsMixin
@@ -36,6 +37,7 @@ __all__ = [
     "JobPages",
     "JobsAboutIt",
     "KeyAdmin",
+    "OverviewAdmin",
     "QueueControlAdmin",
     "QueueControlPages",
     "RelatedJobsMixin",

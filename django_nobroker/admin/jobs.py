@@ -36,6 +36,7 @@ from .changelist.lists import JobListAdmin
 from .detail.job_page import JobPage
 from .display import cells
 from .operations import RUN_NOW
+from .overview import overview_view
 from .tasks import tasks_view
 
 
@@ -62,6 +63,7 @@ class JobAdmin(JobListAdmin, JobPage):
     def get_urls(self) -> list[URLPattern]:
         wrap = self.admin_site.admin_view
         return [
+            path("overview/", wrap(self.overview_view), name="nobroker_job_overview"),
             path("failing/", wrap(self.failing_view), name="nobroker_job_failing"),
             path("cells/", wrap(self.cells_view), name="nobroker_job_cells"),
             path("tasks/", wrap(self.tasks_view), name="nobroker_job_tasks"),
@@ -86,6 +88,10 @@ class JobAdmin(JobListAdmin, JobPage):
         if waits and self.has_retry_permission(request):
             context["for_all"] = RUN_NOW
         return super().changelist_view(request, {**context, **(extra_context or {})})
+
+    def overview_view(self, request: HttpRequest) -> HttpResponse:
+        """Show whether anything is wrong, since when, and where."""
+        return overview_view(self, request)
 
     def failing_view(self, request: HttpRequest) -> HttpResponse:
         """Show the jobs awaiting a retry, grouped by error."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from django.db.models import Model
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 from django.utils.translation import gettext as _
@@ -27,6 +28,8 @@ _PAGES = {
     "job_failing": "retrying",
     "job_tasks": "tasks",
     "job_task": "tasks",
+    "job_overview": "overview",
+    "joboverview_changelist": "overview",
     "job_log": "log",
 }
 _FILTERS = {DUE: "ready", "ready": "", "leased": "running", FAILING: "retrying"}
@@ -62,11 +65,18 @@ class Bar:
         return _FILTERS.get(state, state) if page == "job_changelist" else _PAGES.get(page, "")
 
     @cached_property
+    def overview_url(self) -> str:
+        """The URL of the overview, preferably as the sidebar has it; "" without permission."""
+        if self.visible(Job, "job_overview") is None:
+            return ""
+        return self._url("joboverview_changelist") or self._url("job_overview")
+
+    @cached_property
     def states(self) -> list[Tab]:
         """The states that this user may view. Those with errors open their causes."""
         jobs, letters = (
-            self._visible(Job, "job_failing"),
-            self._visible(DeadLetter, "deadletter_groups"),
+            self.visible(Job, "job_failing"),
+            self.visible(DeadLetter, "deadletter_groups"),
         )
         listing, found, tabs = self._url("job_changelist"), {}, []
         urls = {Status.READY: f"{listing}?state={DUE}", Status.RETRYING: self._url("job_failing")}
@@ -88,15 +98,15 @@ class Bar:
     @cached_property
     def pages(self) -> list[Tab]:
         """The pages that the admin's sidebar doesn't list."""
-        if self._visible(Job, "job_tasks") is None:
+        if self.visible(Job, "job_tasks") is None:
             return []
         return [
             Tab("tasks", _("Tasks"), self._url("job_tasks")),
             Tab("log", _("Activity log"), self._url("job_log")),
         ]
 
-    def _visible(self, model: type[Job], page: str) -> Any:
-        """Return the jobs that a page shows to this user; None if the user cannot open it."""
+    def visible(self, model: type[Model], page: str) -> Any:
+        """Return the rows that a page shows to this user; None if the user cannot open it."""
         if not self._url(page) or not self.site.is_registered(model):
             return None
         pages = self.site.get_model_admin(model)

@@ -65,7 +65,7 @@ class QueueControlAdmin(BaseAdmin):
         context = {
             "title": _("Queues"),
             "rows": [QueueRow(one) for one in queues],
-            "health": self._linked(health.of_queues(alias, queues, periodic=True)),
+            "health": with_links(self, health.of_queues(alias, queues, periodic=True)),
             # A site without KeyAdmin has no other link to them.
             "tools": [] if self.admin_site.is_registered(KeyControl) else [keys],
         }
@@ -92,7 +92,7 @@ class QueueControlAdmin(BaseAdmin):
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
-            "health": self._linked(health.of_queues(alias, found)),
+            "health": with_links(self, health.of_queues(alias, found)),
             "is_known": bool(found),
             "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }
@@ -120,13 +120,6 @@ class QueueControlAdmin(BaseAdmin):
                 self._log(request, name, _("Resumed."))
         text = _("The queue %(name)s was resumed.")
         return self._back(request, name, done, text, _("The queue %(name)s is not paused."))
-
-    def _linked(self, found: health.Health) -> health.Health:
-        """Turn the jobs that the findings name into links."""
-        url_of = partial(self.address, "change", model="job")
-        for texts in (found.problems, found.warnings):
-            texts[:] = [cells.with_job_links(text, url_of) for text in texts]
-        return found
 
     def _by_post(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
         def by_post(request: HttpRequest, object_id: str) -> HttpResponse:
@@ -170,3 +163,11 @@ class QueueControlAdmin(BaseAdmin):
             "recent_minutes": stats.RECENT_MINUTES,
         }
         return self.render(request, template, {**given, **context})
+
+
+def with_links(pages: BaseAdmin, found: health.Health) -> health.Health:
+    """Turn the jobs that the findings name into links."""
+    url_of = partial(pages.address, "change", model="job")
+    for texts in (found.problems, found.warnings):
+        texts[:] = [cells.with_job_links(text, url_of) for text in texts]
+    return found

@@ -20,7 +20,7 @@ from .job import (
     fence_after,
 )
 from .logs import AttemptLog
-from .proxies import DeadLetter
+from .proxies import DeadLetter, JobOverview
 from .records import (
     FORMAT_VERSION,
     GONE_AFTER,
@@ -64,6 +64,7 @@ __all__ = [
     "Format",
     "GateLock",
     "Job",
+    "JobOverview",
     "JobQuerySet",
     "KeyControl",
     "Message",

@@ -71,6 +71,12 @@ def of_all(alias: str, period: Period) -> dict[str, list[Activity]]:
     return _by_queue(Minute.objects.using(alias).all(), period)
 
 
+def combined(alias: str, period: Period) -> list[Activity]:
+    """Return the activity of all queues together in each step."""
+    steps = [total(same) for same in zip(*of_all(alias, period).values(), strict=True)]
+    return steps or _steps(datetime.now(UTC), period)
+
+
 def total(steps: Iterable[Activity]) -> Activity:
     """Return the sum of several steps, which begins with the first."""
     summed = Activity(datetime.now(UTC))

@@ -137,3 +137,18 @@ class SubclassTests(PageTestCase):
             with self.subTest(name), override_settings(TEMPLATES=templates):
                 for text in ("Call Kim.", "OSError: down", "nobroker-count-dead"):
                     self.assertContains(self.client.get(url), text)
+
+    def test_sidebar_has_only_a_projects_own_filters(self):
+        bury(wrapped, "down")
+        self.assertNotContains(self.client.get(JOBS), 'id="changelist-filter"')
+        with mock.patch.object(OwnJobs, "list_filter", (*JobAdmin.list_filter, "priority")):
+            page = self.client.get(JOBS)
+        self.assertContains(page, "By priority")
+        self.assertNotContains(page, "By state")
+        self.assertContains(page, 'name="q"', count=1)
+
+    def test_tasks_with_the_same_name_are_listed_with_their_modules(self):
+        for task in ("shop.sync", "crm.sync", "shop.pay"):
+            bury(wrapped, "down", task=task)
+        for name in ("shop.sync", "crm.sync", "pay"):
+            self.assertContains(self.client.get(JOBS), f">{name}</span>")

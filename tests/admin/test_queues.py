@@ -113,7 +113,7 @@ class QueuePageTests(TestCase):
         self.assertIn(f" {at} 12 3 1 2 s 200 ms ", text(page))
         self.assertContains(page, f"<title>{at}: done 12</title>", html=False)
         self.assertContains(page, f"<title>{at}: retried 2, dead 1</title>")
-        self.assertEqual(page.content.count(b'<svg class="nobroker-chart"'), 6)
+        self.assertEqual(page.content.count(b'<svg class="nobroker-chart"'), 8)
 
     def test_queue_page_takes_a_fixed_number_of_queries(self):
         Queue("mail").enqueue(1)

@@ -60,6 +60,7 @@ class SiteTests(TestCase):
             ("queuecontrol_change", "emails"),
             ("job_failing",),
             ("job_log",),
+            ("job_overview",),
             ("keycontrol_changelist",),
             ("schedule_changelist",),
             ("schedule_add",),

@@ -7,7 +7,9 @@ import django
 from django.test import override_settings
 from django.utils import timezone
 
-from django_nobroker.models import Job, WorkerProcess
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Job, Minute, Schedule, WorkerProcess
+from tests.gates.base import admit
 
 from . import axe, night
 from .pictures import Pictures
@@ -20,7 +22,6 @@ ADDRESSES = {
     "action-log": ("job_log",),
     "dead-letters": ("deadletter_changelist",),
     "jobs": ("job_changelist",),
-    "tasks": ("job_tasks",),
     "queues": ("queuecontrol_changelist",),
     "queue": ("queuecontrol_change", "emails"),
     "schedules": ("schedule_changelist",),
@@ -64,6 +65,8 @@ class ScreenTests(BrowserTestCase):
                 f"{self.address('nobroker_job_changelist')}?state=blocked"
             ),
             "task": lambda: self.go("job_task", self.slow_task),
+            "tasks": partial(self.go, "job_tasks"),
+            "overview": self.show_overview,
         }
 
     @cached_property
@@ -77,12 +80,22 @@ class ScreenTests(BrowserTestCase):
         # Not at the top: test discovery must work without a task framework.
         from testproject.demo import history
 
-        return Job.objects.bulk_create(history.sample_jobs(timezone.now()))[0].task
+        Minute.objects.all().delete()
+        return history.add(timezone.now())[0].task
 
     def go(self, name, *args):
         # However slow this machine is, the workers of this night are up.
         WorkerProcess.objects.update(heartbeat_at=timezone.now())
         self.page.goto(self.address(f"nobroker_{name}", *args))
+
+    def show_overview(self):
+        """Open it without the findings that the other screens have staged."""
+        Job.objects.filter(queue__in=["imports", "webhooks", "emails"], attempts=0).cancel()
+        Job.objects.filter(state="ready", attempts__gt=0).update(available_at=Ahead(600))
+        admit()
+        Job.objects.filter(state="leased").update(lease_expires_at=Ahead(600))
+        Schedule.objects.update(skipped=0, skipped_at=None)
+        self.go("joboverview_changelist")
 
     def change_payload(self):
         """Go as far as what an edit would change."""
@@ -132,3 +145,21 @@ class ScreenTests(BrowserTestCase):
                 # These are Django's own tables, which scroll.
                 if name not in ("workers", "schedules"):
                     self.assertEqual(self.page.evaluate(OFF_SCREEN), [])
+
+    def test_search_on_a_phone_shows_its_box_and_two_results(self):
+        self.page.set_viewport_size({"width": 390, "height": 844})
+        for name, text in (("job", "refused send_mail"), ("deadletter", "announce_order 503")):
+            self.go(f"{name}_changelist")
+            box = self.page.get_by_role("searchbox", name="Search", exact=True)
+            box.fill(text)
+            box.press("Enter")
+            self.page.wait_for_url("**q=*")
+            for part in (box, self.page.locator("#result_list tbody tr").nth(1)):
+                self.see(part).to_be_in_viewport(ratio=0.99)
+
+    def test_filter_is_chosen_with_the_keyboard(self):
+        self.go("job_changelist")
+        self.page.get_by_role("searchbox", name="Search", exact=True).focus()
+        for key in ("Tab", "Tab", "Tab", "Enter", "Tab", "Tab", "Enter"):
+            self.page.keyboard.press(key)
+        self.see(self.page.get_by_role("list", name="Active filters")).to_contain_text("emails")

@@ -160,11 +160,12 @@ class Command(BaseCommand):
         return requeued
 
     def _add_history(self) -> None:
-        jobs = Job.objects.bulk_create(history.sample_jobs(timezone.now()))
+        jobs = history.add(timezone.now())
         self._say(
             "Sample data",
-            f"added {len(jobs)} made-up jobs of email_users. In the admin, that task's charts "
-            f"show it slowing down {history.SLOW_HOURS} hours ago.",
+            f"added {len(jobs)} made-up jobs. The admin's overview shows that publish_prices has "
+            f"been failing for {history.FAILING_MINUTES} minutes, and that email_users slowed down "
+            f"{history.SLOW_HOURS} hours ago.",
         )
 
     def _wait(self, worker: WorkerProcess) -> None:

@@ -1,0 +1,177 @@
+"""The overview: what it reports, where its links lead, and who may see what."""
+
+import html
+import re
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+from django.contrib import admin
+from django.test import override_settings
+from django.urls import path, reverse
+
+from django_nobroker import Queue, transitions
+from django_nobroker.admin import JobAdmin, QueueControlAdmin, WorkerAdmin
+from django_nobroker.clock import Ahead
+from django_nobroker.models import Job, Minute, WorkerProcess
+from django_nobroker.reports import backlogs, stats
+from tests.support.admin_pages import JOBS, PageTestCase
+from tests.support.failures import bury, wrapped
+from tests.support.reports import count_attempts
+
+from .letters import EVIL
+
+URL = reverse("admin:nobroker_joboverview_changelist")
+
+
+def ago(minutes):
+    return datetime.now(UTC).replace(second=0, microsecond=0) - timedelta(minutes=minutes)
+
+
+def backlog(queue="bulk", *, waited=400, per_minute=0):
+    Queue(queue).enqueue_many(range(30))
+    Queue(queue).jobs.update(available_at=Ahead(-waited))
+    # Also the next minutes, in case one of them begins during the test.
+    for back in range(-5, 10) if per_minute else ():
+        Minute.objects.create(queue=queue, minute=ago(back), done=per_minute)
+
+
+def add_worker():
+    WorkerProcess.objects.create(identity="w", queues="*", concurrency=4, quiet_until=Ahead(900))
+
+
+class FindingTests(PageTestCase):
+    def test_index_lists_the_overview_first(self):
+        [app] = self.client.get("/admin/nobroker/").context["app_list"]
+        self.assertEqual(app["models"][0]["admin_url"], URL)
+        self.assertRegex(self.client.get(JOBS).text, f'nobroker-states">\n<a href="{URL}"')
+
+    def test_empty_installation_says_how_to_start(self):
+        for text in (".enqueue(", "manage.py nobroker_work"):
+            self.assertContains(self.client.get(URL), text)
+
+    def test_healthy_site_has_no_findings(self):
+        add_worker()
+        Queue().enqueue(1, delay=3600)
+        count_attempts("shop.pay", done=[1] * 50, failed=1)
+        page = self.client.get(URL)
+        self.assertContains(page, "No problems found.")
+        self.assertContains(page, "of 4 slots in use")
+
+    def test_failing_task_has_its_start_its_error_and_a_link_to_its_jobs(self):
+        job, start = bury(wrapped, "down", task="shop.pay"), ago(7)
+        bury(wrapped, "other")
+        count_attempts("shop.pay", done=[1] * 50, at=ago(20))
+        count_attempts("shop.pay", done=[1], failed=9, at=start)
+        [row] = self.client.get(URL).context["findings"]
+        self.assertEqual((row.label, row.began), ("Failing", start))
+        self.assertIn("9 of 10 attempts failed", row.figure)
+        self.assertIn("OSError: down", row.detail)
+        url = html.unescape(re.search('href="(.*?)"', row.figure)[1])
+        self.assertEqual(self.listed(self.client.get(url)), {job.pk})
+
+    def test_failing_queue_is_named_unless_a_task_is(self):
+        Minute.objects.create(queue="images", minute=ago(2), done=5, failed=20)
+        for name in (">images<", ">resize<"):
+            [row] = self.client.get(URL).context["findings"]
+            self.assertIn(name, row.name)
+            count_attempts("shop.resize", failed=20)
+
+    def test_older_slowdown_is_dated_to_the_hour(self):
+        count_attempts(EVIL, done=[1] * 20, at=ago(600))
+        count_attempts(EVIL, done=[3] * 20, at=(start := ago(300)))
+        page = self.client.get(URL)
+        self.assertEqual(page.context["findings"][0].began, start.replace(minute=0))
+        for text in ("rose from 1 s to 3 s", "since about"):
+            self.assertContains(page, text)
+        self.assertNotContains(page, "<script>alert")
+
+    def test_start_before_the_last_day_is_not_dated(self):
+        for minutes in (30 * 60, 5):
+            count_attempts("shop.pay", failed=9, at=ago(minutes))
+        self.assertContains(self.client.get(URL), "for a day or more")
+
+    def test_backlog_has_an_estimate_only_while_it_moves(self):
+        backlog(per_minute=2)
+        self.assert_backlog("No running worker serves this queue.")
+        add_worker()
+        self.assert_backlog("About 15 min of work, at 2.0 jobs a minute")
+        with mock.patch.object(stats, "MOST", 20):
+            self.assertIn("At least 20 jobs", self.assert_backlog("At least 10 min").figure)
+        transitions.pause("default", "bulk")
+        self.assert_backlog("The queue is paused.")
+
+    @mock.patch.object(backlogs, "LEAST_JOBS", 10)
+    @mock.patch.object(backlogs, "LEAST_SECONDS", 3600)
+    def test_less_than_a_minute_of_work_is_no_backlog(self):
+        add_worker()
+        backlog("quick", waited=1, per_minute=90)
+        backlog("slow", waited=1, per_minute=10)
+        self.assertIn(">slow<", self.assert_backlog("About 3 min").name)
+
+    def test_stalled_queue_has_no_estimate(self):
+        backlog(waited=86_400)
+        Job.objects.update(created_at=Ahead(-86_400))
+        add_worker()
+        self.assert_backlog("The queue is stalled.")
+        self.assertContains(self.client.get(URL), "none has started")
+
+    def assert_backlog(self, text):
+        [row] = self.client.get(URL).context["findings"]
+        self.assertIn(text, row.detail)
+        return row
+
+    def test_chart_sums_all_queues_and_links_to_the_failures(self):
+        Queue().enqueue(1, delay=3600)
+        start = ago(3)
+        for queue in "ab":
+            Minute.objects.create(queue=queue, minute=start, done=10, failed=3, dead=1)
+        for period in ("hour", "day", EVIL):
+            page = self.client.get(URL, {"period": period})
+            self.assertRegex(page.text, 'failed_before=[^>]*: dead 2, retried 4, done 20"')
+
+
+class OnlyOrders(JobAdmin):
+    def get_queryset(self, request):
+        return super().get_queryset(request).filter(queue="orders")
+
+
+site = admin.AdminSite(name="own")
+site.register(Job, OnlyOrders)
+urlpatterns = [path("admin/", site.urls)]
+
+
+class PermissionTests(PageTestCase):
+    def test_overview_needs_the_permission_of_the_job_list(self):
+        with mock.patch.object(JobAdmin, "has_view_permission", return_value=False):
+            self.assert_refused()
+        self.log_in_with("add_schedule")
+        self.assert_refused()
+
+    def assert_refused(self):
+        for url in (URL, f"{JOBS}overview/"):
+            self.assertEqual(self.client.get(url).status_code, 403)
+        self.assertNotContains(self.client.get("/admin/"), "Overview")
+
+    def test_error_is_masked(self):
+        bury(wrapped, "bad canary-1", task="shop.pay", payload={"password": "canary-1"})
+        count_attempts("shop.pay", failed=9)
+        self.assertContains(self.client.get(URL), "bad canary")
+        self.log_in_with("view_job")
+        self.assertNotContains(self.client.get(URL), "canary")
+
+    def test_queues_and_workers_need_the_permission_of_their_pages(self):
+        backlog("payroll")
+        add_worker()
+        for pages, text in ((QueueControlAdmin, "payroll"), (WorkerAdmin, "slots")):
+            self.assertContains(self.client.get(URL), text)
+            with mock.patch.object(pages, "has_view_permission", return_value=False):
+                self.assertNotContains(self.client.get(URL), text)
+
+    @override_settings(NOBROKER={"QUEUES": {"hr": {"HANDLER": "hr.private_handler"}}})
+    def test_narrowed_admin_shows_nothing_of_other_jobs(self):
+        bury(wrapped, "private_error", task="shop.pay", queue="hr")
+        count_attempts("shop.pay", "hr.private_handler", failed=9)
+        for text in ("private_error", "private_handler"):
+            self.assertContains(self.client.get(URL), text)
+            with override_settings(ROOT_URLCONF=__name__):
+                self.assertNotContains(self.client.get(f"{JOBS}overview/"), text)
