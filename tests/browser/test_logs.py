@@ -30,7 +30,7 @@ class LogTests(BrowserTestCase):
     def test_lines_appear_without_a_reload(self):
         store_logs(self)
         may_finish.clear()
-        ship_order.enqueue(4711, api_key="live-4f9a2c71")
+        ship_order.enqueue(order_id=4711, api_key="live-4f9a2c71")
         Job.objects.update(id=812)
         create_permissions(apps.get_app_config("nobroker"), verbosity=0)
         page = self.open("nobroker_job_change", 812, user=staff("view_job", name="ann"))
