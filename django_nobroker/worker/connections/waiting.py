@@ -44,6 +44,7 @@ class WaitClock:
 
     def time_ping(self, ping: Callable[[], bool]) -> bool:
         """Call `ping`, and count its duration as a wait only if the connection is dead."""
+        # The thread may have been waiting in line. That counts whatever the ping finds.
         self.end_wait()
         try:
             self.begin_wait()
@@ -51,6 +52,7 @@ class WaitClock:
                 self.end_wait()
             return is_alive
         finally:
+            # Unlike `end_wait`, this leaves the ping's duration in `own_time`.
             self._waiting_since = math.inf
 
     def forbid_waits(self) -> None:
