@@ -129,9 +129,10 @@ def _trace(job: Job, request: Request, continuation: Continuation) -> BaseExcept
         worker_state.task_ready(request)
     state = outcome.state if outcome else states.SUCCESS
     if state == states.RETRY:
-        # A task that calls retry() without an error is polling.
+        # A task that calls retry() without an error is polling: neither a success nor a failure.
         retry = outcome.retval
         job.is_retried_by_successor = retry.exc is not None or retry.__context__ is not None
+        job.only_published = not job.is_retried_by_successor
     # A failure with a runtime of zero is the tracer's own: it could not store the outcome.
     setattr(job, REPORTED, state != states.REJECTED and (state, runtime) != (states.FAILURE, 0))
     if state == states.FAILURE and runtime != 0 and sentry_has_integration():

@@ -30,7 +30,15 @@ class FigureTests(BridgeMixin, Quiet, TestCase):
                 task.retry()
 
         poll.delay()
-        self.assertEqual(self.counted("poll"), (2, 1, 0))
+        self.assertEqual(self.counted("poll"), (1, 1, 0))
+
+    def test_task_that_polls_in_vain_has_no_success(self):
+        @self.app.task(name="in_vain", bind=True, max_retries=3, shared=False)
+        def in_vain(task):
+            task.retry(countdown=0)
+
+        in_vain.delay()
+        self.assertEqual(self.counted("in_vain"), (0, 1, 1))
 
     def test_periodic_task_counts_once(self):
         Job.objects.create(task="echo", payload_text='{"args": [1], "kwargs": {}}')
