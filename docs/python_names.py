@@ -39,7 +39,7 @@ NAMES = {
         ("attribute", "Job", "started_at finished_at error_class last_error progress"),
         ("attribute", "Job", "progress_note progress_at traceparent gated merged_into payload"),
         ("attribute", "Job", "metadata timeout scheduled_for created lease_lost stopping"),
-        ("attribute", "Job", "failed_attempts is_blocked due_at batch"),
+        ("attribute", "Job", "failed_attempts is_blocked due_at batch handler_name"),
         ("method", "Job", "set_progress aset_progress dependencies adependencies survivor abatch"),
         ("method", "models.JobQuerySet", "about due delayed blocked expired dead"),
         ("method", "models.JobQuerySet", "cancel retry run_now reschedule skip rerun"),

@@ -121,6 +121,7 @@ class NameTests(SimpleTestCase):
         columns = {field.attname for field in Job._meta.concrete_fields} - {"payload_text"}
         extras = {"payload", "payload_text", "created", "metadata", "lease_lost", "failed_attempts"}
         extras |= {"scheduled_for", "timeout", "stopping", "is_blocked", "due_at", "batch"}
+        extras |= {"handler_name"}
         reference = page("docs/reference/job.md")
         text = reference.section("Fields") + reference.section("Other attributes")
         self.assertEqual(set(cells(text)), columns | extras)
