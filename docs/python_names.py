@@ -43,6 +43,8 @@ NAMES = {
         ("method", "Job", "set_progress aset_progress dependencies adependencies survivor abatch"),
         ("method", "models.JobQuerySet", "about due delayed blocked expired dead"),
         ("method", "models.JobQuerySet", "cancel retry run_now reschedule skip rerun"),
+        ("function", "transitions", "edit delete requeue pause resume"),
+        ("function", "transitions", "pause_key resume_key resize_key"),
     ],
     "periodic": [("function", "", "schedule unschedule aschedule aunschedule")],
     "policy": [
@@ -75,10 +77,6 @@ NAMES = {
         ("function", "testing", "run_due run_interrupted enqueued"),
         ("class", "testing", "JobAssertions ImmediateBackend"),
         ("method", "testing.JobAssertions", "assertEnqueued assertNothingEnqueued"),
-    ],
-    "transitions": [
-        ("function", "transitions", "edit delete requeue pause resume"),
-        ("function", "transitions", "pause_key resume_key resize_key"),
     ],
     "worker": [
         ("class", "", "Worker WorkerStats"),

@@ -125,13 +125,14 @@ class ReferenceTests(SimpleTestCase):
             self.assertIn(f"`{action.default}`", row.split("|")[2])
 
     def test_every_exit_code_is_described_and_exists(self):
-        for heading, command in (
-            ("Exit codes", working),
+        section = page(REFERENCE).section("Exit codes")
+        rows = re.findall(r"^\| (`\d.*?) \| (.*?) \|", section, re.MULTILINE)
+        for cell, command in (
+            ("`nobroker_work`", working),
             ("`nobroker_check`", nobroker_check),
-            ("Exit codes of verbs", base),
+            ("`nobroker`", base),
         ):
-            section = page(REFERENCE).section(heading)
-            first_cells = " ".join(re.findall(r"^\| (`\d.*?) \|", section, re.MULTILINE))
+            first_cells = " ".join(code for code, users in rows if users == "all" or cell in users)
             described = set(map(int, re.findall(r"`(\d+)`", first_cells)))
             codes = {
                 value
@@ -143,7 +144,7 @@ class ReferenceTests(SimpleTestCase):
                 and name != "FORMAT_VERSION"
             }
             # 0: as asked; 1: Python's own, for an error that nobody expected.
-            self.assertEqual(described, {0, 1, *codes}, heading)
+            self.assertEqual(described, {0, 1, *codes}, cell)
 
 
 class JsonTests(TestCase):

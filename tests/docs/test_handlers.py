@@ -79,6 +79,18 @@ class GuideTests(TransactionTestCase):
                 job = Queue().get(result)
                 self.assertEqual((job.state, job.attempts), expected)
 
+    def test_cleanup_runs_behind_a_dead_link(self):
+        self.play("workflows")
+        count = import_string("shop.tasks.count_stock")
+        other, link = count.enqueue(1), count.using(subject="import:1")
+        queue = Queue("links")
+        dead = queue.enqueue({}, subject="import:1", max_attempts=1)
+        cleanup = count.using(after_ended=link.using(after=dead).enqueue(1)).enqueue(1)
+        queue.nack(queue.lease_one())
+        import_string("shop.tasks.cancel_chain").call(dead.id)
+        run_due()
+        self.assertEqual([Queue().get(one).state for one in (other, cleanup)], ["done", "done"])
+
     def test_retry_after_may_be_a_date(self):
         self.play("limits")
         for header, seconds in {"7": 7, "Wed, 21 Oct 2026 07:28:00 GMT": 60}.items():

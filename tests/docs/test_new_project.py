@@ -196,7 +196,9 @@ class NewProjectTests(ProjectTestCase):
         for guide in guides():
             examples = "\n".join(block.text for block in guide.of("pycon"))
             (self.root / f"{guide.path.stem}.pycon").write_text(examples)
-        self.assertIn("To: ann@example.org", self.manage("nobroker_work", "--burst"))
+        output = self.manage("nobroker_work", "--burst")
+        self.assertIn("To: ann@example.org", output)
+        self.assertIn("Loading the price list.", output)
         self.assertIn("nightly-report", self.manage("nobroker", "schedules"))
         self.assertIn("Typed retries", self.manage("shell", "-c", TYPE_EXAMPLES))
 

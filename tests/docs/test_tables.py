@@ -16,6 +16,11 @@ def tables():
     return [model for model in models if not model._meta.proxy]
 
 
+def job_rows():
+    section = page("docs/reference/job.md").section("Fields")
+    return {name: row for row in section.split("\n") for name in cells(row)}
+
+
 class TableTests(SimpleTestCase):
     def test_every_table_is_named(self):
         headings = [h.strip("`") for h in page(PAGE).headings if h.startswith("`")]
@@ -23,13 +28,19 @@ class TableTests(SimpleTestCase):
         self.assertCountEqual(named, [model._meta.db_table for model in tables()])
 
     def test_every_public_column_is_described(self):
-        for label in ("Job", "Attempt", "QueueControl", "Format"):
+        for label in ("Attempt", "QueueControl", "Format"):
             model = apps.get_model("nobroker", label)
             meta = model._meta
             section = page(PAGE).section(f"`{meta.db_table}`")
             columns = {field.column for field in meta.concrete_fields}
             with self.subTest(table=meta.db_table):
                 self.assertEqual(columns - {"id"}, set(cells(section)) - {"id"})
+
+    def test_every_column_of_a_job_is_described(self):
+        rows, fields = job_rows(), apps.get_model("nobroker", "Job")._meta.concrete_fields
+        self.assertCountEqual(rows, [field.name for field in fields])
+        for field in fields:
+            self.assertIn(f"`{field.column}`", rows[field.name])
 
     def test_every_number_and_time_of_a_job_is_bounded(self):
         job = apps.get_model("nobroker", "Job")
@@ -44,10 +55,9 @@ class TableTests(SimpleTestCase):
                 self.assertIn(field.name, checks)
 
     def test_defaults_are_right(self):
-        section = page(PAGE).section("`nobroker_job`")
-        rows = {name: row for row in section.split("\n") for name in cells(row)}
+        rows = job_rows()
         for field in apps.get_model("nobroker", "Job")._meta.concrete_fields:
-            shown = rows[field.column].split("|")[3].strip(" `")
+            shown = rows[field.name].split("|")[3].strip(" `")
             default = getattr(field.db_default, "value", field.db_default)
             with self.subTest(column=field.column):
                 if field.primary_key or field.column == "payload":
