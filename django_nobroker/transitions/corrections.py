@@ -58,6 +58,7 @@ def correct(
                 system = {**row.system_metadata, TIMEOUT: timeout}
                 jobs.update(metadata_text=metadata.encode(row.metadata, system))
             if restart:
+                logs.before_restart(alias, [job.pk])
                 Step.objects.using(alias).filter(job=job.pk).delete()
             _forget_secrets(row, payload_text)
             if retry:

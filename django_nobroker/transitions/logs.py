@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from django.db import connections
 
-from .. import log, sql
-from ..models import AttemptLog, Job
+from .. import conf, log, sql
+from ..models import AttemptLog, Job, Step
 from ..models.job import job_subquery
 from ..sql.refusals import optional_table
 from ..values import log_lines
+from ..values.redaction import Redactor
 
 # The runs of a job whose logs are kept.
 FIRST_RUNS, LAST_RUNS = 2, 3
@@ -47,9 +49,27 @@ def payload_changed(job: Job, hide: Callable[[str], str]) -> None:
     with optional_table(alias):
         for pk, text in logs.filter(job=job.pk, payload_checksum=before).values_list("pk", "text"):
             logs.filter(pk=pk).update(
-                text=log_lines.encode(log_lines.masked(log_lines.decode(text), hide)),
-                payload_checksum=log_lines.checksum(payload.get()),
+                text=_masked(text, hide), payload_checksum=log_lines.checksum(payload.get())
             )
+
+
+def before_restart(alias: str, ids: Sequence[int]) -> None:
+    """Mask the secrets of jobs' results and steps in their logs, while they are still known."""
+    logs, keys = AttemptLog.objects.using(alias), conf.current().secret_keys
+    results = Job.objects.using(alias).values_list("result", flat=True)
+    steps = Step.objects.using(alias).filter(value__isnull=False).values_list("name", "value")
+    with optional_table(alias):
+        for job in set(logs.filter(job__in=ids).values_list("job", flat=True)):
+            secrets = Redactor(keys).learn(results.filter(pk=job).first() or "{}", keys)
+            for name, value in steps.filter(job=job).iterator(100):
+                secrets.learn(f"{{{json.dumps(name)}:{value}}}", keys)
+            if secrets:
+                for pk, text in logs.filter(job=job).values_list("pk", "text"):
+                    logs.filter(pk=pk).update(text=_masked(text, secrets.hide))
+
+
+def _masked(text: str, hide: Callable[[str], str]) -> str:
+    return log_lines.encode(log_lines.masked(log_lines.decode(text), hide))
 
 
 def jobs_deleted(alias: str, ids: Sequence[int]) -> None:

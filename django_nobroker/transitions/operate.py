@@ -176,6 +176,7 @@ def restart(jobs: JobQuerySet, *, on_progress: OnProgress | None = None) -> int:
 
     def change(ids: list[int]) -> int:
         chunk = jobs.filter(pk__in=ids)
+        logs.before_restart(jobs.db, ids)
         Step.objects.using(jobs.db).filter(job__in=chunk).delete()
         return requeue(chunk)
 

@@ -12,7 +12,7 @@ from ..gates import Gates, override
 from ..integrations import adapters
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from ..values import metadata
-from . import operate
+from . import logs, operate
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, task_options
 from .gates import members
@@ -55,6 +55,7 @@ def _rerun(jobs: JobQuerySet, ids: list[int]) -> int:
         locked = [pk for pk in locked if pk not in held]
         for pk in locked:
             _restore_keys(Job.objects.using(alias).get(pk=pk))
+        logs.before_restart(alias, locked)
         Step.objects.using(alias).filter(job__in=locked).delete()
         return operate.make_ready(dialect.with_ids(Job.objects.using(alias).all(), locked))
 

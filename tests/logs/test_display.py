@@ -143,3 +143,20 @@ class MaskingTests(DisplayCase):
         alter(second, result=f'{{"token": "{SECRET}"}}')
         self.assert_masked(first)
         self.assert_masked(second)
+
+    def test_secret_of_a_result_stays_masked_when_the_job_is_run_again(self):
+        job = ran(lambda job: logger.info("Using %s", SECRET))
+        alter(job, result=f'{{"token": "{SECRET}"}}')
+        self.assertEqual(transitions.rerun(Queue().jobs), 1)
+        self.assert_masked(job)
+
+    def test_secret_of_a_later_step_stays_masked_after_a_restart(self):
+        for restart in (
+            lambda job: transitions.restart(Queue().jobs.filter(pk=job.pk)),
+            lambda job: transitions.correct(job, "{}", restart=True),
+        ):
+            job = dead_after(f"Using {SECRET}", secret="")
+            job.steps.create(name="token", kind="step", value=f'"{SECRET}"')
+            restart(job)
+            self.assertFalse(job.steps.exists())
+            self.assert_masked(job)
