@@ -275,12 +275,12 @@ def _check_blockers(health: Health) -> None:
         return
     count = gates.count_behind_dead(health.database, health.blocking)
     message = ngettext(
-        "{count} blocked job is waiting for %s, which died. Retry or skip each dead job.",
-        "{count} blocked jobs are waiting for %s, which died. Retry or skip each dead job.",
+        "%(count)s blocked job is waiting for %(jobs)s, which died. Retry or skip each dead job.",
+        "%(count)s blocked jobs are waiting for %(jobs)s, which died. Retry or skip each dead job.",
         count,
     )
     shown = figures.number(count, or_more=count == gates.MOST_COUNTED)
-    _report(health.problems, job_names(health.blocking), message.format(count=shown))
+    health.problems.append(message % {"count": shown, "jobs": _listed(job_names(health.blocking))})
 
 
 def _check_hangs(health: Health) -> None:
@@ -420,8 +420,12 @@ def job_names(ids: Iterable[int]) -> list[str]:
 
 def _report(findings: list[str], names: Collection[str], message: str) -> None:
     """Add a message if there are any `names`, which replace its %s."""
+    if names:
+        findings.append(message % _listed(names))
+
+
+def _listed(names: Collection[str]) -> str:
     listed = ", ".join(sorted(names)[:MOST_NAMED])
     if (more := len(names) - MOST_NAMED) > 0:
         listed = _("%(names)s and %(count)d more") % {"names": listed, "count": more}
-    if names:
-        findings.append(message % listed)
+    return listed
