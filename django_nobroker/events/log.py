@@ -175,11 +175,11 @@ def _log(level: int, event: Event, message: str, *args: object) -> None:
     has_traceback = (level == logging.ERROR or is_brief or is_debug) and logger.isEnabledFor(level)
     info = exc_info(event) if has_traceback else None
     if info and is_brief:
-        info = (*info[:2], without_worker_frames(info[2]))
+        info = (*info[:2], skip_worker_frames(info[2]))
     logger.log(level, message, event.job, *args, exc_info=info, extra=about(event.job))
 
 
-def without_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
+def skip_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
     """Skip to the job's own code. The frames before it are always the same, and slow to format."""
     while traceback and traceback.tb_next:
         if not traceback.tb_frame.f_globals.get("__name__", "").startswith("django_nobroker."):
