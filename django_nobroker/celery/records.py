@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any
 
-from django.db import IntegrityError, connections, transaction
+from django.db import IntegrityError, transaction
 from django.db.models import QuerySet
 
 from .. import sql
@@ -60,15 +60,9 @@ class Records:
 
     def put(self, values: Mapping[str, Any], seconds: float) -> None:
         """Insert or replace values, which expire after `seconds`."""
-        table = _table()
-        names_target = connections[table.db].features.supports_update_conflicts_with_target
-        table.bulk_create(
-            [self._row(name, value, seconds) for name, value in values.items()],
-            batch_size=CHUNK,
-            update_conflicts=True,
-            update_fields=["value", "expires_at"],
-            unique_fields=["kind", "key", "name"] if names_target else None,
-        )
+        rows = [self._row(name, value, seconds) for name, value in values.items()]
+        key = ["kind", "key", "name"]
+        sql.upsert(_table(), rows, key=key, update=["value", "expires_at"], batch_size=CHUNK)
 
     def add(self, name: str, value: Any, seconds: float) -> bool:
         """Insert a value; return False if the name is taken."""

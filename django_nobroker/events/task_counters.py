@@ -8,12 +8,10 @@ number of tasks.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from datetime import datetime
-from typing import Any
 
 from django.db import Error, connections, transaction
-from django.db.models import Model
 
 from .. import conf, sql
 from ..clock import Ahead
@@ -71,7 +69,7 @@ def _add(alias: str, minutes: TaskMinutes) -> None:
             setattr(total, column, getattr(total, column) + getattr(counts, column))
         intervals[TaskInterval.MINUTE, minute, total.pk].add(counts)
         intervals[TaskInterval.HOUR, minute.replace(minute=0), total.pk].add(counts)
-    _save(alias, list(totals.values()), SUMS)
+    sql.upsert(TaskTotal.objects.using(alias), list(totals.values()), key=["id"], update=SUMS)
     _add_intervals(alias, intervals)
 
 
@@ -117,22 +115,9 @@ def _add_intervals(alias: str, intervals: _Intervals) -> None:
         )
         for (length, start, task), counts in intervals.items()
     ]
-    _save(alias, summed, COLUMNS)
+    sql.upsert(rows, summed, key=["id"], update=COLUMNS, batch_size=CHUNK)
     for length in sorted({length for length, _, _ in intervals.keys() - ids.keys()}):
         _delete_old_intervals(alias, length)
-
-
-def _save(alias: str, rows: Sequence[Model], columns: Sequence[str]) -> None:
-    """Insert new rows, and update these columns of existing ones."""
-    has_target = connections[alias].features.supports_update_conflicts_with_target
-    manager: Any = type(rows[0])._default_manager
-    manager.using(alias).bulk_create(
-        rows,
-        batch_size=CHUNK,
-        update_conflicts=True,
-        update_fields=columns,
-        unique_fields=["id"] if has_target else None,
-    )
 
 
 def _delete_old_intervals(alias: str, length: int) -> None:

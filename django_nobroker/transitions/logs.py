@@ -25,13 +25,8 @@ WINDOW = 1000
 def save(alias: str, rows: Sequence[dict[str, Any]]) -> None:
     """Insert or replace logs, and delete those between a job's first and last runs."""
     logs = AttemptLog.objects.using(alias)
-    has_target = connections[alias].features.supports_update_conflicts_with_target
-    logs.bulk_create(
-        [AttemptLog(**row) for row in rows],
-        update_conflicts=True,
-        update_fields=["attempt", "leased_at", "payload_checksum", "text"],
-        unique_fields=["job", "fence"] if has_target else None,
-    )
+    columns = ["attempt", "leased_at", "payload_checksum", "text"]
+    sql.upsert(logs, [AttemptLog(**row) for row in rows], key=["job", "fence"], update=columns)
     # Each run adds two to the fence.
     if repeated := {row["job"] for row in rows if row["fence"] > 2 * (FIRST_RUNS + LAST_RUNS)}:
         runs = defaultdict(list)

@@ -106,7 +106,7 @@ def take_slots(schedules: Sequence[Any]) -> list[Job]:
         slots = zip(unchanged, passed, strict=True)
         jobs = _enqueue_slots(alias, [slot for slot in slots if _unfinished(slot[0]) is None])
         # An upsert that always updates, because Django's bulk_update() takes 15 times as long.
-        _upsert(alias, passed, SLOT_COLUMNS)
+        sql.upsert(Schedule.objects.using(alias), passed, key=["name"], update=SLOT_COLUMNS)
     return jobs
 
 
@@ -166,17 +166,6 @@ def _enqueue_slots(alias: str, slots: Sequence[tuple[Schedule, Schedule]]) -> li
         after.last_job = job.id
         jobs.append(job)
     return jobs
-
-
-def _upsert(alias: str, schedules: Sequence[Schedule], columns: Sequence[str]) -> None:
-    """Insert schedules, or write these columns of those that exist."""
-    has_target = connections[alias].features.supports_update_conflicts_with_target
-    Schedule.objects.using(alias).bulk_create(
-        schedules,
-        update_conflicts=True,
-        update_fields=columns,
-        unique_fields=["name"] if has_target else None,
-    )
 
 
 def run_now(alias: str, name: str) -> Job | None:
@@ -249,7 +238,7 @@ def put_schedule(alias: str, name: str, columns: Columns) -> None:
         new = _planned(now, name=name, **columns)
         with transaction.atomic(using=alias):
             # Unlike a SELECT, this also locks a name that has no row yet.
-            _upsert(alias, [new], ["overlap"])
+            sql.upsert(Schedule.objects.using(alias), [new], key=["name"], update=["overlap"])
             stored = row.select_for_update().get()
             if stored.from_settings:
                 raise _owned_by_settings(name)
