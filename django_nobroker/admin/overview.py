@@ -66,34 +66,43 @@ class OverviewAdmin(BaseAdmin):
 def overview_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the findings, the activity of all queues, and the workers."""
     pages.check_access(request)
-    alias, bar = databases.current(), Bar(pages.admin_site, request)
-    jobs, workers = (
-        pages.get_queryset(request),
-        bar.visible(WorkerProcess, "workerprocess_changelist"),
-    )
-    findings = Findings(pages, request, datetime.now(UTC))
-    rows = list(findings.of_tasks())
-    context: dict[str, Any] = {
+    checked = health.check(databases.current())
+    context = {
         "title": _("Overview"),
         "crumbs": [],
         "sheets": [f"nobroker/{name}.css" for name in ("pages", "queues", "charts", "overview")],
         "as_of": figures.as_of_now(),
-        "is_new": not jobs.exists() and not Total.objects.using(alias).exists(),
         "example": EXAMPLE,
+        # If a migration is missing, the check says so, and nothing else can be read.
+        **(_sections(pages, request, checked) if checked.can_enqueue else {"health": checked}),
+    }
+    return pages.render(request, "overview", context)
+
+
+def _sections(pages: JobListAdmin, request: HttpRequest, checked: health.Health) -> dict[str, Any]:
+    alias, bar = databases.current(), Bar(pages.admin_site, request)
+    jobs = pages.get_queryset(request)
+    workers = bar.visible(WorkerProcess, "workerprocess_changelist")
+    findings = Findings(pages, request, datetime.now(UTC))
+    rows = list(findings.of_tasks())
+    context: dict[str, Any] = {
+        "is_new": not jobs.exists() and not Total.objects.using(alias).exists(),
         "has_more": findings.has_more,
         "workers": None if workers is None else _workers(workers),
     }
     if bar.visible(QueueControl, "queuecontrol_changelist") is not None:
         queues = stats.queues(alias)
-        # The whole check names more jobs and workers than the list of queues does.
-        sees_all = workers is not None and not jobs.query.where and not workers.query.where
-        found = health.check(alias) if sees_all else health.of_queues(alias, queues, periodic=True)
+        if workers is None or workers.query.where or jobs.query.where:
+            # The whole check names more jobs and workers than the list of queues does.
+            checked = health.of_queues(alias, queues, periodic=True)
         rows += findings.of_failing_queues(queues)
-        behind = filter(backlogs.has_backlog, queues)
-        rows += [findings.of_backlog(one, is_stalled=one.queue in found.stalled) for one in behind]
+        rows += [
+            findings.of_backlog(queue, is_stalled=queue.queue in checked.stalled)
+            for queue in filter(backlogs.has_backlog, queues)
+        ]
         context |= _activity(findings, _period(findings, rows, queues))
-        context["health"] = with_links(pages, found)
-    return pages.render(request, "overview", {**context, "findings": rows})
+        context["health"] = with_links(pages, checked)
+    return {**context, "findings": rows}
 
 
 def _period(findings: Findings, rows: Sequence[Finding], queues: Sequence[QueueOverview]) -> str:

@@ -12,8 +12,10 @@ from django.urls import path, reverse
 from django_nobroker import Queue, transitions
 from django_nobroker.admin import JobAdmin, QueueControlAdmin, WorkerAdmin
 from django_nobroker.clock import Ahead
+from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import Job, Minute, WorkerProcess
 from django_nobroker.reports import backlogs, stats
+from django_nobroker.sql import formats
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.support.failures import bury, wrapped
 from tests.support.reports import count_attempts
@@ -48,6 +50,13 @@ class FindingTests(PageTestCase):
     def test_empty_installation_says_how_to_start(self):
         for text in (".enqueue(", "manage.py nobroker_work"):
             self.assertContains(self.client.get(URL), text)
+
+    def test_missing_migration_is_reported_without_reading_the_counters(self):
+        count_attempts("shop.pay", failed=9)
+        with mock.patch.object(formats, "version", side_effect=DatabaseNotReady("Run migrate.")):
+            page = self.client.get(URL)
+        self.assertContains(page, "Run migrate.")
+        self.assertNotContains(page, "Failing")
 
     def test_healthy_site_has_no_findings(self):
         add_worker()
