@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 
 PERIODS = {"hour": activity.HOUR, "day": activity.DAY}
 EXAMPLE = {
-    "code": """# shop/tasks.py
+    "code": """# settings.py
+TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend"}}
+
+# shop/tasks.py
 from django_nobroker import task
 
 @task
