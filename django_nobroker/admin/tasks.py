@@ -122,6 +122,8 @@ class _Page:
         """Return a task's jobs by status, and each figure with that of the period before."""
         stats = self.report.tasks.get(task, TaskStats())
         before = _texts(stats.before) if self.report.has_before and is_counted else {}
+        if before and not self.report.has_all_of_before:
+            before = {key: before[key] for key in ("rate", "median", "p95")}
         return {
             "name": cells.breakable(task),
             "url": self.url("task", quote(task)),

@@ -50,6 +50,12 @@ class TaskReport(NamedTuple):
         """Whether workers were already counting in the period before."""
         return self.since is not None and self.since < self.edges[0]
 
+    @property
+    def has_all_of_before(self) -> bool:
+        """Whether workers were counting throughout the period before, so that its sums are true."""
+        start, end = self.edges[0], self.edges[-1]
+        return self.since is not None and self.since <= start - (end - start)
+
 
 def report(
     alias: str, period: Period, task: str | None = None, now: datetime | None = None

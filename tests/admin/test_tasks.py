@@ -60,6 +60,15 @@ class TaskPageTests(TestCase):
         self.assertIn("Median 4 s day before: 1 s", text(self.client.get(PAGE)))
         self.assertIn("12,000 0.0% 4 s was 1 s", text(self.client.get(LIST)))
 
+    def test_sums_are_not_compared_with_a_partly_counted_period(self):
+        count_attempts(TASK, done=[1] * 10, at=hours_ago(26))
+        count_attempts(TASK, done=[4] * 100)
+        page = text(self.client.get(PAGE))
+        self.assertIn("Done 100 Failed attempts", page)
+        self.assertIn("Median 4 s day before: 1 s", page)
+        TaskTotal.objects.update(since=hours_ago(49))
+        self.assertIn("Done 100 day before: 10 ", text(self.client.get(PAGE)))
+
     def test_page_says_since_when_it_has_figures(self):
         self.assertContains(self.client.get(PAGE), "No attempts have been counted yet.")
         count_attempts(TASK, done=[1], at=(first := hours_ago(2)))
