@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.utils import timezone
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from ...models import SETTLED, DeadLetter
 from ...reports.figures import number
@@ -112,7 +113,11 @@ class Toolbar(NamedTuple):
     def _narrowest_limit(self) -> str:
         cl = self.cl
         if most := cl.most_masked or cl.most_read:
-            return _("Only the newest %s jobs were searched in full.") % number(most)
+            return ngettext(
+                "Only the newest %s job was searched in full.",
+                "Only the newest %s jobs were searched in full.",
+                most,
+            ) % number(most)
         if any(isinstance(spec, FailedSince) and spec.is_cut for spec in cl.filter_specs):
             text = _("Only the newest %s failed attempts were searched.")
             return text % number(scanning.LOOKED_THROUGH)
