@@ -65,12 +65,12 @@ def select(
 def _hints(alias: str, options: dict[str, Any], text: str | None) -> Iterator[str]:
     """Yield the spellings or the command that may find what the exact filters have not."""
     if (task := options["task"]) and task not in (known := task_jobs.known_names(alias)):
-        names = sorted(name for name in known if f".{name}".lower().endswith(f".{task}".lower()))
+        names = sorted(name for name in known if search.is_named(name, task))
         advice = _spellings("task", names) or _search_command(options, task)
         yield f"No recent job has exactly the task {task!r}. Try {advice}."
     jobs = Job.objects.using(alias)
     if (subject := options["subject"]) and not jobs.filter(subject=subject).exists():
-        names = search.full_names(alias, "subject", subject, MOST_SUGGESTED)
+        names = search.stored_subjects(alias, subject, MOST_SUGGESTED)
         other_ways = f"the form app.model:pk, or {_search_command(options, subject)}"
         advice = _spellings("subject", names) or other_ways
         yield f"No job has exactly the subject {subject!r}. Try {advice}."

@@ -81,7 +81,8 @@ def of_queue(queue: QueueOverview, now: datetime) -> Incident | None:
     if (at := failing_from(steps, now)) is None:
         return None
     is_older = steps[at].start == queue.hour[0].begins
-    return Incident("", steps[at].start, True, is_older, _total(steps[at:]), _total(steps[:at]))
+    since, during, before = steps[at].start, _total(steps[at:]), _total(steps[:at])
+    return Incident("", since, is_exact=True, is_older=is_older, during=during, before=before)
 
 
 def failing_from(steps: Sequence[Step], now: datetime) -> int | None:

@@ -136,12 +136,10 @@ def first_matches(
     return jobs.filter(Among(found))
 
 
-def full_names(alias: str, column: str, word: str, most: int) -> list[str]:
-    """Return up to `most` stored tasks or subjects that a search for `word` would match."""
-    # A script that looks up subjects often finds none, which must not scan the table.
-    matches = Q(subject__in=_subjects(word)) if column == "subject" else _has_name(column, word)
-    jobs = Job.objects.using(alias).filter(matches)
-    return list(jobs.order_by(column).values_list(column, flat=True).distinct()[:most])
+def stored_subjects(alias: str, word: str, most: int) -> list[str]:
+    """Return up to `most` stored subjects that `word` may stand for, found by their index."""
+    jobs: Any = Job.objects.using(alias).filter(subject__in=_subjects(word))
+    return list(jobs.order_by("subject").values_list("subject", flat=True).distinct()[:most])
 
 
 def has_attempt(*conditions: Q) -> Q:

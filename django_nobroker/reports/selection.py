@@ -103,7 +103,8 @@ def failed_between(
     if most is None:
         return Match(Q(InIds("pk", failed.values("job"))))
     is_cut = False
-    for pk, end in attempts.order_by("-pk").values_list("pk", "ended_at")[most : most + 1]:
+    if newest_omitted := attempts.order_by("-pk").values_list("pk", "ended_at")[most:].first():
+        pk, end = newest_omitted
         failed, is_cut = failed.filter(pk__gt=pk), since is None or end >= since
     return Match(Q(Among(failed.values_list("job", flat=True))), is_cut)
 

@@ -41,7 +41,7 @@ from ..display import cells
 from ..display.charts import sparkline
 from ..operations import CANCEL, DISCARD, RETRY, RUN_NOW
 from . import filters, scanning
-from .filters import ROW
+from .filters import FINISHED, ROW
 from .scanning import DEPTH
 
 if TYPE_CHECKING:
@@ -287,9 +287,7 @@ def _show(
         "has_estimates": any(group.is_estimate for group in shown),
         "url_of_all": cl.url_of_all,
         "is_filtered": bool(
-            cl.search
-            or cl.toolbar.chips
-            or cl.get_filters_params().keys() - {"state", "since", "before"}
+            cl.search or cl.toolbar.chips or cl.get_filters_params().keys() - {"state", *FINISHED}
         ),
         "buttons": [each for each in context["buttons"] if may(request, each[0].permission)],
     }

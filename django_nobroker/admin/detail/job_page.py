@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -223,11 +222,13 @@ def _history_context(
     """Return the last error, the timeline with its logs, and whether these may still change."""
     before = whole_number_in(request.GET.get("before", ""))
     logs, stop = logs_of(job, with_secrets=sees_secrets(request)), termination.request_of(job)
-    live_for = LIVE_AFTER_END if logs or stop or log.is_enabled() else -math.inf
+    is_live = job.finished_at is None
+    if not is_live and (logs or stop or log.is_enabled()):
+        is_live = (job.now - job.finished_at).total_seconds() < LIVE_AFTER_END
     return {
         **_error_context(job, texts, text_url, stop if stop and stop.traceback else None),
         "timeline": timeline(job, job.now, texts, text_url, before, logs),
-        "is_live": not job.finished_at or (job.now - job.finished_at).total_seconds() < live_for,
+        "is_live": is_live,
     }
 
 

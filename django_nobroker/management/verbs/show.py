@@ -9,7 +9,7 @@ from itertools import zip_longest
 from typing import Any
 
 from django_nobroker.clock import Now
-from django_nobroker.management.base import Verb, cell, plain
+from django_nobroker.management.base import Verb, cell, counted, plain
 from django_nobroker.models import Job
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports import history, reasons, selection
@@ -147,7 +147,7 @@ def log_block(log: dict[str, Any]) -> Iterator[str]:
         yield f"  {log['note']} Use --secrets to see it."
     for line in log["lines"]:
         if dropped := line["dropped_before"]:
-            yield f"  … {dropped:,} line{'' if dropped == 1 else 's'} dropped …"
+            yield f"  … {counted(dropped, 'line')} dropped …"
         first, *rest = map(in_a_line, line["message"].rstrip("\n").split("\n"))
         yield f"  {cell(line['at'])}  {cell(line['level']):<8} {first}"
         yield from (f"      {text}" for text in rest)
