@@ -9,6 +9,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase, override_settings
 from django.urls import reverse
 
+from django_nobroker.admin import DeadLetterAdmin
 from django_nobroker.admin.changelist import exporting, scanning
 from django_nobroker.reports import summaries
 from tests.support.admin.users import staff
@@ -130,6 +131,11 @@ class CsvTests(TestCase):
         self.assertEqual({name: rows[0][name] for name in expected}, expected)
         self.assertEqual(len(self.download().content.splitlines()), 3)
         self.assertTrue(self.download().content.startswith(b"\xef\xbb\xbfid,"))
+
+    def test_admin_without_the_json_export_refuses_csv_too(self):
+        dead(1)
+        with mock.patch.object(DeadLetterAdmin, "actions", [exporting.export_csv]):
+            self.assertEqual(self.download().status_code, 403)
 
     def test_no_cell_is_a_formula_whichever_separator_is_assumed(self):
         for start in ("=", "+", "-", "@", " =", "\t=", "\r=", "a\n=", "a;=", 'a;"=', "a\t=", "a,="):

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
+from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -63,6 +64,9 @@ def export(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
 @admin.action(description=gettext_lazy("Export selected jobs as CSV"), permissions=["view"])
 def export_csv(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse:
     """Ask for confirmation, then return the jobs as a file for a spreadsheet."""
+    if "export" not in pages.get_actions(request):
+        # A subclass that withholds the JSON file doesn't want this one to leave either.
+        raise PermissionDenied
     return _export(pages, request, jobs, "export_csv")
 
 
@@ -100,8 +104,9 @@ def _file(request: HttpRequest, jobs: Any, cl: Any, suffix: str) -> HttpResponse
     ids = list(jobs.values_list("pk", flat=True)[: MOST_JOBS + 1])
     texts, size = [], 0
     for job, traceback in _fetched(jobs.db, ids[:MOST_JOBS]):
-        fields = described(request, job, traceback)
-        text = _csv_row(request, job, fields) if suffix == "csv" else json.dumps(fields)
+        job_texts = JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
+        fields = described(job, job_texts, traceback)
+        text = _csv_row(job, job_texts, fields) if suffix == "csv" else json.dumps(fields)
         texts.append(text)
         size += len(text.encode())
         if size > MOST_BYTES:
@@ -134,11 +139,10 @@ def _fetched(alias: str, ids: list[int]) -> Iterator[tuple[Job, str]]:
                 yield found.pop(pk), tracebacks.get(pk, "")
 
 
-def described(request: HttpRequest, job: Job, traceback: str) -> dict[str, Any]:
+def described(job: Job, job_texts: JobTexts, traceback: str) -> dict[str, Any]:
     """Return the exported fields of a job, masked for this user."""
     values = {name: getattr(job, name) for name in PLAIN}
     times = {name: getattr(job, name) for name in TIMES} | {"available_at": job.due_at}
-    job_texts = JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
     message = job.last_error and job_texts.hide(job.last_error)
     error = LastError(job.error_class, printable(message or ""), traceback, job_texts)
     return {
@@ -152,9 +156,8 @@ def described(request: HttpRequest, job: Job, traceback: str) -> dict[str, Any]:
     }
 
 
-def _csv_row(request: HttpRequest, job: Job, fields: dict[str, Any]) -> str:
+def _csv_row(job: Job, texts: JobTexts, fields: dict[str, Any]) -> str:
     """Return a job's fields as a line, with local times in a form that spreadsheets recognize."""
-    texts = JobTexts(job, with_secrets=sees_secrets(request)).with_steps()
     cells = fields | {
         "subject": texts.hide(job.subject or ""),
         "arguments": texts.arguments,
