@@ -137,7 +137,7 @@ def _activity(findings: Findings, name: str) -> dict[str, Any]:
         "sums": [
             ("done", whole.done, _("done"), url(state="done", since=whole.begins)),
             ("failed", whole.failed, _("failed"), url(failed_since=whole.begins)),
-            ("dead", whole.dead, _("died"), url(state="dead", since=whole.begins)),
+            ("dead", whole.dead, _("of those died"), url(state="dead", since=whole.begins)),
         ],
     }
 
@@ -145,11 +145,13 @@ def _activity(findings: Findings, name: str) -> dict[str, Any]:
 def _workers(workers: Any) -> dict[str, int]:
     """Count the workers in each state, and the slots of those that take jobs."""
     counts = dict.fromkeys(("online", "stopping", "gone", "slots", "running"), 0)
+    # A worker's own count is as old as its last heartbeat.
+    held = stats.held_by(workers.db)
     for worker in workers.annotate(now=Now()):
         state = "stopping" if worker.is_stopping else "online"
         state = "gone" if stats.is_gone(worker, worker.now) else state
         counts[state] += 1
         if state == "online" and not worker.is_http:
             counts["slots"] += worker.concurrency
-            counts["running"] += worker.running
+            counts["running"] += min(held.get(worker.pk, stats.Holding()).count, worker.concurrency)
     return counts

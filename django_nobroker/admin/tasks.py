@@ -87,10 +87,7 @@ def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> H
 
 def hidden_tasks(pages: JobListAdmin, request: HttpRequest) -> set[str]:
     """Return the names of the handlers if `get_queryset()` may hide their queues from a user."""
-    if not pages.get_queryset(request).query.has_filters():
-        return set()
-    settings = conf.current()
-    return {one.handler for one in (settings.defaults, *settings.queues.values()) if one.handler}
+    return conf.current().handlers if pages.get_queryset(request).query.where else set()
 
 
 def job_filters(task: str) -> dict[str, str]:

@@ -10,6 +10,8 @@ from .stats import RECENT_MINUTES, QueueOverview, QueueWaitReason
 # A backlog is at least N jobs and a minute of work, or a due job that has waited for N seconds.
 LEAST_JOBS = 100
 LEAST_SECONDS = 60
+# A rate is out of date if it should have started N jobs since the last one started.
+MISSED_JOBS = 10
 
 
 def obstacle(queue: QueueOverview) -> QueueWaitReason | None:
@@ -24,6 +26,18 @@ def has_backlog(queue: QueueOverview) -> bool:
     is_late = (jobs.seconds or 0) >= LEAST_SECONDS
     is_long = jobs.due >= max(LEAST_JOBS, jobs_per_minute(queue))
     return bool(jobs.due and (is_long or is_late or obstacle(queue)))
+
+
+def has_just_begun(queue: QueueOverview) -> bool:
+    """Return whether a queue was idle until under a minute ago, so that its rate is unknown."""
+    was_busy = any(step.done or step.failed for step in queue.hour[-3:-2])
+    return not was_busy and (queue.waiting.seconds or 0) < LEAST_SECONDS
+
+
+def is_held_up(queue: QueueOverview) -> bool:
+    """Return whether all running jobs are taking far longer than the recent rate suggests."""
+    expected = jobs_per_minute(queue) * queue.shortest_run / 60
+    return queue.shortest_run >= LEAST_SECONDS and (not expected or expected >= MISSED_JOBS)
 
 
 def is_capped(queue: QueueOverview) -> bool:

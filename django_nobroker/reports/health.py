@@ -320,7 +320,7 @@ def _check_failures(
         health.warnings,
         [f"{queue} (job {found[queue]})" if found[queue] else queue for queue in health.failing],
         _(
-            "Every recent job in %s has failed. To see the error, open the job in the admin or "
+            "The latest jobs in %s have failed. To see the error, open the job in the admin or "
             "run {show} with its ID."
         ).format(show=_show_command(health.database)),
     )

@@ -184,6 +184,8 @@ class QueueOverview:
     # Whether a lease has expired, and whether a job has been running for MAX_WAIT.
     has_expired: bool = False
     runs_long: bool = False
+    # Seconds since the newest of the running jobs was claimed.
+    shortest_run: float = 0.0
 
     @property
     def recent(self) -> Activity:
@@ -230,16 +232,17 @@ def _leases(alias: str) -> dict[str, dict[str, Any]]:
     """Return the fields of QueueOverview that describe running jobs, by queue."""
     jobs: Any = Job.objects.using(alias).filter(WrittenOut("state", (State.LEASED,))).order_by()
     rows = jobs.values_list("queue").annotate(
-        Count("pk"), Min("leased_at"), Min("lease_expires_at"), now=Max(Now())
+        Count("pk"), Min("leased_at"), Max("leased_at"), Min("lease_expires_at"), now=Max(Now())
     )
     return {
         queue: {
             "leased": count,
+            "shortest_run": (now - (newest or now)).total_seconds(),
             "has_expired": (until or now) <= now,
             "runs_long": (now - (since or now)).total_seconds()
             >= (current().options(queue).max_wait or 0),
         }
-        for queue, count, since, until, now in rows
+        for queue, count, since, newest, until, now in rows
     }
 
 

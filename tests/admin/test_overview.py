@@ -117,6 +117,25 @@ class FindingTests(PageTestCase):
         backlog("slow", waited=1, per_minute=10)
         self.assertIn(">slow<", self.assert_backlog("About 3 min").name)
 
+    def test_hung_jobs_replace_the_estimate(self):
+        add_worker()
+        backlog(per_minute=28)
+        Queue("bulk").lease(3)
+        running = Job.objects.filter(state="leased")
+        running.update(leased_by="w", lease_expires_at=Ahead(900))
+        self.assert_backlog("of work")
+        running.update(leased_at=Ahead(-300))
+        self.assert_backlog("3 jobs have been running for")
+        self.assertContains(self.client.get(URL), "<strong>3</strong> of 4 slots")
+
+    @mock.patch.object(backlogs, "LEAST_JOBS", 10)
+    @mock.patch.object(backlogs, "LEAST_SECONDS", 3600)
+    def test_burst_on_an_idle_queue_has_no_estimate_at_first(self):
+        add_worker()
+        backlog(waited=20)
+        Minute.objects.create(queue="bulk", minute=ago(0), done=5)
+        self.assert_backlog("too early")
+
     def test_stalled_queue_has_no_estimate(self):
         backlog(waited=86_400)
         Job.objects.update(created_at=Ahead(-86_400))

@@ -54,7 +54,7 @@ class ListTests(TestCase):
             queue.nack(job, delay=3600)
         minute("mail", back=9, done=1)
         minute("mail", back=1, failed=3)
-        self.assertContains(self.client.get(reverse(LIST)), "Every recent job in mail")
+        self.assertContains(self.client.get(reverse(LIST)), "The latest jobs in mail")
 
     def test_stalled_queue_is_reported_until_it_moves_or_is_paused(self):
         alter(Queue("mail").enqueue(1), available_at=Ahead(-3600))

@@ -75,6 +75,8 @@ class TaskPageTests(TestCase):
         page = self.client.get(PAGE)
         self.assertContains(page, f"Attempts since {instant(first.replace(second=0))}")
         self.assertNotContains(page, "day before")
+        # The chart has no empty interval from before that.
+        self.assertEqual(page.context["charts"][0].series[0].values[0], 1)
 
     @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
     def test_capped_count_of_jobs_is_marked(self):

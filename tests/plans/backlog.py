@@ -156,6 +156,7 @@ class Backlog:
         for page in (
             *("job/", "job/?q=4711", "job/?queue=key", "job/failing/", "job/tasks/", "job/gates/"),
             *("job/?since=2020-01-01", "job/?since=2020-01-01&q=echo"),
+            *("job/overview/", "job/?q=echo+4711", "job/?failed_since=2020-01-01"),
             f"job/tasks/{echo.module_path}/",
             *("deadletter/", "deadletter/groups/", "queuecontrol/", "workerprocess/"),
             *("batchrecord/", f"batchrecord/{self.batch.id}/change/"),

@@ -332,7 +332,7 @@ class FailingQueueTests(HealthCase):
 
     def test_queue_whose_only_job_died_is_a_warning_until_it_is_retried(self):
         job = self.finish("failed")
-        self.assert_warning(f"Every recent job in default (job {job.pk}) has failed.")
+        self.assert_warning(f"The latest jobs in default (job {job.pk}) have failed.")
         transitions.requeue(Job.objects.all())
         self.assertEqual(self.failing(), [])
 
@@ -357,7 +357,7 @@ class FailingQueueTests(HealthCase):
         Minute.objects.create(queue="default", minute=Ahead(-200), failed=3, dead=3)
         self.assertEqual(self.failing(), [])
         with override_settings(NOBROKER={"KEEP_DEAD": 0}):
-            self.assert_warning("Every recent job in default has failed.")
+            self.assert_warning("The latest jobs in default have failed.")
             Minute.objects.create(queue="default", minute=Ahead(-100), done=1)
             self.assertEqual(self.failing(), [])
 
@@ -366,7 +366,7 @@ class FailingQueueTests(HealthCase):
         Minute.objects.create(queue="default", minute=Ahead(-70), failed=1)
         self.client.force_login(staff("view_job"))
         response = self.client.get(reverse("admin:nobroker_queuecontrol_changelist"))
-        self.assertContains(response, "Every recent job in default")
+        self.assertContains(response, "The latest jobs in default")
 
 
 class BlockerTests(HealthCase):

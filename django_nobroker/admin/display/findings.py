@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -55,26 +56,32 @@ class Findings:
     pages: JobListAdmin
     request: HttpRequest
     now: datetime
-    # Whether `of_tasks` has found failing ones, and whether it has left some out.
-    has_failing: bool = False
-    has_more: bool = False
+
+    @cached_property
+    def _incidents(self) -> list[list[Incident]]:
+        """The failing tasks and the slow ones that this user may see."""
+        hidden = hidden_tasks(self.pages, self.request)
+        kinds = incidents.find(databases.current(), self.now)
+        return [[one for one in found if one.task not in hidden] for found in kinds]
+
+    @property
+    def has_more(self) -> bool:
+        """Whether `of_tasks` leaves some out."""
+        return max(map(len, self._incidents)) > MOST_TASKS
 
     def of_tasks(self) -> Iterator[Finding]:
         """Yield the failing tasks, then the slow ones."""
-        hidden = hidden_tasks(self.pages, self.request)
-        failing, slow = (
-            [one for one in found if one.task not in hidden]
-            for found in incidents.find(databases.current(), self.now)
-        )
-        self.has_failing = bool(failing)
-        self.has_more = max(len(failing), len(slow)) > MOST_TASKS
+        failing, slow = self._incidents
         errors = self._errors([one.task for one in failing[:MOST_TASKS]]) if failing else {}
         yield from (self._failing(one, errors.get(one.task, "")) for one in failing[:MOST_TASKS])
         yield from map(self._slow, slow[:MOST_TASKS])
 
     def of_failing_queues(self, queues: Sequence[QueueOverview]) -> Iterator[Finding]:
         """Yield the failing queues if no task explains them. Jobs of HTTP workers have no task."""
-        for queue in () if self.has_failing else queues:
+        failing_tasks, _slow = self._incidents
+        if failing_tasks:
+            return
+        for queue in queues:
             if one := incidents.of_queue(queue, self.now):
                 url = self.jobs_url(queue=queue.queue, failed_since=one.since)
                 name = cells.link(self._queue_url(queue), queue.queue)
@@ -88,9 +95,12 @@ class Findings:
         jobs, obstacle = queue.waiting, backlogs.obstacle(queue)
         url = self._queue_url(queue)
         text = ngettext("%s job is waiting", "%s jobs are waiting", jobs.due)
-        text = _("At least %s jobs are waiting") if backlogs.is_capped(queue) else text
+        if backlogs.is_capped(queue):
+            text = ngettext("At least %s job is waiting", "At least %s jobs are waiting", jobs.due)
         if obstacle or is_stalled:
             detail = str(obstacle.label) if obstacle else _("The queue is stalled.")
+        elif backlogs.is_held_up(queue):
+            detail = cells.link(self.jobs_url(queue=queue.queue, state="running"), _running(queue))
         else:
             detail = cells.link(url, _estimate(queue))
         began = self.now - timedelta(seconds=jobs.seconds or 0)
@@ -169,7 +179,17 @@ def _failures(incident: Incident) -> str:
     }
 
 
+def _running(queue: QueueOverview) -> str:
+    return ngettext(
+        "%(count)s job has been running for %(time)s",
+        "%(count)s jobs have been running for %(time)s or longer",
+        queue.leased,
+    ) % {"count": number(queue.leased), "time": _minutes(queue.shortest_run)}
+
+
 def _estimate(queue: QueueOverview) -> str:
+    if backlogs.has_just_begun(queue):
+        return _("It is too early for an estimate.")
     if not (per_minute := backlogs.jobs_per_minute(queue)):
         return _("No job has finished lately.")
     params = {"time": _minutes(60 * queue.waiting.due / per_minute), "rate": rate(per_minute)}
