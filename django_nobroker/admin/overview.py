@@ -130,10 +130,12 @@ def _activity(findings: Findings, name: str) -> dict[str, Any]:
         charts.Series(_("done"), "done", [step.done for step in steps]),
     ]
     title = _("Attempts per minute") if name == "hour" else _("Attempts per 15 minutes")
+    starts = [step.begins for step in steps]
+    axis = charts.TimeAxis(starts, [figures.clock(start) for start in starts])
     whole = activity.total(steps)
     return {
         "period": name,
-        "chart": charts.bars(title, [figures.clock(step.begins) for step in steps], series, urls),
+        "chart": charts.bars(title, axis, series, urls),
         "sums": [
             ("done", whole.done, _("done"), url(state="done", since=whole.begins)),
             ("failed", whole.failed, _("failed"), url(failed_since=whole.begins)),

@@ -1,13 +1,21 @@
 """Charts: the numbers that they show, and that what they are called is escaped."""
 
 import re
+from datetime import datetime, timedelta
 from xml.etree import ElementTree
 
 from django.test import SimpleTestCase
+from django.utils import timezone
 
 from django_nobroker.admin.display import charts
 
 EVIL = "</title><script>alert(1)</script>\"'&"
+
+
+def axis(first, count, minutes=1):
+    start = timezone.make_aware(datetime.fromisoformat(f"2026-01-01 {first}"))
+    starts = [start + timedelta(minutes=minutes * step) for step in range(count)]
+    return charts.TimeAxis(starts, [f"{start:%H:%M}" for start in starts])
 
 
 class SparklineTests(SimpleTestCase):
@@ -34,7 +42,7 @@ class SparklineTests(SimpleTestCase):
 class ChartTests(SimpleTestCase):
     def drawn(self, make, *rows):
         series = [charts.Series(f"{EVIL}{number}", "done", row) for number, row in enumerate(rows)]
-        chart = make(EVIL, [f"12:0{number}" for number in range(len(rows[0]))], series)
+        chart = make(EVIL, axis("12:00", len(rows[0])), series)
         return chart, ElementTree.fromstring(chart.drawing)
 
     def paths(self, drawing):
@@ -93,9 +101,8 @@ class ChartTests(SimpleTestCase):
             self.assertEqual(self.drawn(make, [value])[0].levels, levels)
 
     def test_ticks_stand_at_round_times_or_days(self):
-        minutes = [f"12:{minute:02}" for minute in range(7, 57)]
-        days = [f"Jan {day} {hour:02}:30" for day in range(1, 7) for hour in range(0, 24, 3)]
+        minutes, days = axis("12:07", 50), axis("00:30", 48, minutes=180)
         self.assertEqual(
             charts.bars("", minutes, []).ticks[:2], [("6.0%", "12:10"), ("26.0%", "12:20")]
         )
-        self.assertEqual(charts.bars("", days, []).ticks[3], ("50.0%", "Jan 4"))
+        self.assertEqual(charts.bars("", days, []).ticks[3], ("50.0%", "Jan\N{NO-BREAK SPACE}4"))

@@ -8,10 +8,12 @@ scaled.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 
+from django.utils import timezone
+from django.utils.formats import date_format
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -26,8 +28,17 @@ STEP = 10
 # The most labels on the time axis, and the minutes that may lie between them.
 TICKS = 6
 TICK_MINUTES = (1, 2, 5, 10, 15, 30, 60, 120, 240, 360, 720, 1440)
+DAY_FORMAT = "M\N{NO-BREAK SPACE}j"
 # A value is an outlier if it is over N times as large as every other in its series.
 OUTLIER = 10
+
+
+@dataclass(frozen=True, slots=True)
+class TimeAxis:
+    """The start of each interval, and its name in a tooltip."""
+
+    starts: Sequence[datetime]
+    labels: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +80,9 @@ def sparkline(values: Sequence[float], label: str) -> SafeString:
     )
 
 
-def bars(
-    title: str, labels: Sequence[str], series: Sequence[Series], urls: Sequence[str] = ()
-) -> Chart:
+def bars(title: str, axis: TimeAxis, series: Sequence[Series], urls: Sequence[str] = ()) -> Chart:
     """Return a stacked bar chart of counts, one bar per label. `urls` make the bars links."""
-    below = [0.0] * len(labels)
+    below = [0.0] * len(axis.labels)
     stacked = []
     for one in series:
         values = [value or 0.0 for value in one.values]
@@ -81,22 +90,23 @@ def bars(
         below = [base + value for base, value in zip(below, values, strict=True)]
     top = _round_up(max(below, default=0.0))
     paths = [_bars(base, values, HEIGHT / top, HEIGHT, STEP) for base, values in stacked]
-    return _chart(title, labels, series, paths, top, figures.number, urls)
+    # Half of an odd count would be a fraction of a job.
+    parts = int(top) if top in (1, 5) else 2
+    return _chart(title, axis, series, paths, top, figures.number, urls, parts)
 
 
-def steps(
-    title: str, labels: Sequence[str], series: Sequence[Series], urls: Sequence[str] = ()
-) -> Chart:
+def steps(title: str, axis: TimeAxis, series: Sequence[Series], urls: Sequence[str] = ()) -> Chart:
     """Return a step chart of durations in seconds, one line per series.
 
     A single outlier is cut off at the top, or it would flatten the rest of the chart.
     """
     known = [sorted(filter(None, one.values)) or [0.0] for one in series]
     highest = max(map(_highest_drawn, known))
+    # From 50 seconds, round up to whole minutes, and from 50 minutes to whole hours.
     unit = max(one for one in (1, figures.MINUTE, figures.HOUR) if one <= max(1, highest * 1.2))
     top = unit * _round_up(highest / unit)
     paths = [" ".join(_line(one.values, HEIGHT / top)) for one in series]
-    chart = _chart(title, labels, series, paths, top, figures.duration, urls)
+    chart = _chart(title, axis, series, paths, top, figures.duration, urls)
     if (peak := max(values[-1] for values in known)) <= top * (1 + 1e-9):
         return chart
     return replace(chart, note=_("A peak of %s is cut off.") % figures.duration(peak))
@@ -110,28 +120,27 @@ def _highest_drawn(values: Sequence[float]) -> float:
 
 def _chart(
     title: str,
-    labels: Sequence[str],
+    axis: TimeAxis,
     series: Sequence[Series],
     paths: Sequence[str],
     top: float,
     format_value: Callable[[float], str],
     urls: Sequence[str],
+    parts: int = 2,
 ) -> Chart:
-    """Return a chart of these paths, with a tooltip of values for each label."""
+    """Return a chart of these paths, with tooltips, and a y-axis that is divided into `parts`."""
     tooltips = []
-    for place, label in enumerate(labels):
+    for place, label in enumerate(axis.labels):
         values = [(one.name, one.values[place]) for one in series]
         words = [f"{name} {format_value(value)}" for name, value in values if value is not None]
         text = f"{label}: {', '.join(words) or '–'}"
         tooltips.append(_column(place, text, urls[place] if urls else ""))
-    # Half of an odd count would be a fraction of a job.
-    parts = int(top) if top in (1, 5) and format_value is figures.number else 2
     rules = ((HEIGHT * part // parts,) for part in range(parts))
     drawing = format_html(
         '<svg class="nobroker-chart" role="{}" viewBox="0 0 {} {}" preserveAspectRatio="none">'
         "<title>{}</title>{}{}{}</svg>",
         "group" if urls else "img",
-        max(1, len(labels)) * STEP,
+        max(1, len(axis.labels)) * STEP,
         HEIGHT,
         title,
         format_html_join("", '<line x2="100%" y1="{0}" y2="{0}"/>', rules),
@@ -143,27 +152,21 @@ def _chart(
         format_html_join("", "{}", zip(tooltips)),
     )
     levels = [format_value(top * part / parts) for part in range(parts, 0, -1)]
-    return Chart(title, drawing, [*levels, "0"], series, _ticks(labels))
+    return Chart(title, drawing, [*levels, "0"], series, _ticks(axis.starts))
 
 
-def _ticks(labels: Sequence[str]) -> list[tuple[str, str]]:
-    """Choose round times from labels such as "03:15" or "Jan 31 03:15 CET"."""
-    times = {
-        at: one for at, text in enumerate(labels) if (one := re.search(r"(\d\d):(\d\d)", text))
-    }
-    places = list(range(len(labels)))
+def _ticks(starts: Sequence[datetime]) -> list[tuple[str, str]]:
+    """Label up to TICKS round times, by their days if those all differ."""
+    times = [timezone.localtime(start) for start in starts]
+    places = list(range(len(times)))
     for every in TICK_MINUTES:
-        found = [
-            at for at, time in times.items() if (int(time[1]) * 60 + int(time[2])) % every == 0
-        ]
+        found = [at for at, time in enumerate(times) if (time.hour * 60 + time.minute) % every == 0]
         if len(places) > TICKS and len(found) > 2:
             places = found
     places = places[:: math.ceil(len(places) / TICKS) or 1]
-    # A label has room for either the day or the time.
-    texts = [labels[at][: times[at].start()].strip() if at in times else "" for at in places]
-    if not all(texts) or len(set(texts)) < len(texts):
-        texts = [times[at][0] if at in times else labels[at] for at in places]
-    return [(f"{at / len(labels):.1%}", text) for at, text in zip(places, texts, strict=True)]
+    days = {times[at].date() for at in places}
+    form = DAY_FORMAT if len(days) == len(places) > 2 else "H:i"
+    return [(f"{at / len(times):.1%}", date_format(times[at], form)) for at in places]
 
 
 def _column(place: int, text: str, url: str) -> SafeString:

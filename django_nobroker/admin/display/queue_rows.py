@@ -108,16 +108,17 @@ def failure_series(steps: Sequence[Any]) -> list[Series]:
 def charted(name: str, steps: Sequence[Activity]) -> Period:
     """Return the charts of a period, and their data as a table, newest first."""
     labels = [figures.clock(step.begins) for step in steps]
+    axis = charts.TimeAxis([step.begins for step in steps], labels)
     done = Series(_("done"), "done", [step.done for step in steps])
     wait = Series(_("wait time"), "run", [step.mean_wait for step in steps])
     run = Series(_("run time"), "run", [step.mean_run for step in steps])
     return Period(
         name,
         [
-            charts.bars(_("Jobs done"), labels, [done]),
-            charts.bars(_("Failed attempts"), labels, failure_series(steps)),
-            charts.steps(_("Average wait"), labels, [wait]),
-            charts.steps(_("Average run time"), labels, [run]),
+            charts.bars(_("Jobs done"), axis, [done]),
+            charts.bars(_("Failed attempts"), axis, failure_series(steps)),
+            charts.steps(_("Average wait"), axis, [wait]),
+            charts.steps(_("Average run time"), axis, [run]),
         ],
         [
             [

@@ -30,6 +30,7 @@ class Interval(NamedTuple):
 def charted(intervals: Sequence[Interval]) -> dict[str, Any]:
     """Return the `charts` and the `table`, newest first."""
     labels, counts = _labels(intervals), [one.counts for one in intervals]
+    axis = charts.TimeAxis([one.start for one in intervals], labels)
     done_urls = [one.done_url for one in intervals]
     done = [Series(_("done"), "done", [one.done for one in counts])]
     failed = failure_series(counts)
@@ -39,11 +40,9 @@ def charted(intervals: Sequence[Interval]) -> dict[str, Any]:
     ]
     return {
         "charts": [
-            charts.bars(_("Jobs done"), labels, done, done_urls),
-            charts.bars(
-                _("Failed attempts"), labels, failed, [one.failed_url for one in intervals]
-            ),
-            charts.steps(_("Run time"), labels, times, done_urls),
+            charts.bars(_("Jobs done"), axis, done, done_urls),
+            charts.bars(_("Failed attempts"), axis, failed, [one.failed_url for one in intervals]),
+            charts.steps(_("Run time"), axis, times, done_urls),
         ],
         "table": [*zip(labels, map(_cells, intervals), strict=True)][::-1],
     }
@@ -64,7 +63,7 @@ def _labels(intervals: Sequence[Interval]) -> list[str]:
     """Return the start times, with the day or the zone if that is needed to tell them apart."""
     starts = [timezone.localtime(one.start) for one in intervals]
     span = intervals[-1].end - intervals[0].start
-    form = "M\N{NO-BREAK SPACE}j H:i" if span > timedelta(days=1) else "H:i"
+    form = f"{charts.DAY_FORMAT} H:i" if span > timedelta(days=1) else "H:i"
     if len({start.utcoffset() for start in starts}) > 1:
         return [f"{date_format(start, form)} {start.tzname()}" for start in starts]
     return [date_format(start, form) for start in starts]
