@@ -165,7 +165,7 @@ class ConformanceTests(TransactionTestCase):
                 drive(f"{jobs.__name__}.{mode}_handler", place=place)
                 eventually(lambda: len(jobs.steps) != 1)
                 self.assert_row(state, error)
-                self.assert_reported(state, error)
+                self.assert_reported(ending, state, error)
                 self.assertEqual(self.results, RESULTS[state] if is_task else [])
                 self.assertEqual(jobs.steps, [] if ending == "crash" else CLEAN_ATTEMPT)
                 self.assertEqual(Group.objects.exists(), state == "done" or "atomic" not in mode)
@@ -184,14 +184,14 @@ class ConformanceTests(TransactionTestCase):
             classes = [one.error_class.rpartition(".")[2] for one in job.failed_attempts.all()]
             self.assertEqual(classes, [error] if error else [])
 
-    def assert_reported(self, state, error):
+    def assert_reported(self, ending, state, error):
         is_dead = state == "dead"
         records = [r for r in self.records if hasattr(r, "job_id") or r.levelname == "ERROR"]
         self.assertEqual([record.levelname for record in records], LEVELS[state])
         for record in records:
             self.assertEqual(record.job_id, Job.objects.get().id)
             self.assertIn(error, record.getMessage())
-            self.assertEqual(bool(record.exc_info), bool(error))
+            self.assertEqual(bool(record.exc_info), bool(error) or ending == "terminate")
         sent = [(name, type(raised).__name__) for name, _, raised in self.signals]
         self.assertEqual(sent, [(name, error or "NoneType") for name in SIGNALS[state]])
         self.assertEqual(len(mail.outbox), is_dead)

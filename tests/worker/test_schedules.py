@@ -14,6 +14,7 @@ from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.signals import job_enqueued
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
+from django_nobroker.worker.maintenance.schedules import DeclareSchedules
 from tests.support.rows import SELDOM
 from tests.support.work import Quiet, work
 from tests.support.workbench import Bench
@@ -156,7 +157,9 @@ class TogetherTests(Quiet, TransactionTestCase):
         self.assertEqual(Job.objects.count(), 5)
         self.assertEqual(Schedule.objects.filter(next_at__gt=Now()).count(), 5)
 
-        self.assertTrue(all(bench.maintenance.tasks[-3].is_in_force for bench in benches))
+        for bench in benches:
+            [task] = [one for one in bench.maintenance.tasks if isinstance(one, DeclareSchedules)]
+            self.assertTrue(task.is_in_force)
 
     @setting(sync=SYNC)
     def test_burst_worker_runs_due_periodic_jobs_before_exiting(self):
