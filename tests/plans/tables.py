@@ -1,7 +1,9 @@
 """The tables of the queue, new or filled as after months of work."""
 
+from importlib import import_module
 from unittest import SkipTest
 
+from django.apps import apps
 from django.db import connection
 
 from django_nobroker import sql
@@ -61,6 +63,10 @@ def make_anew():
             editor.delete_model(model)
             editor.create_model(model)
         sql.tune(connection.alias, editor)
+        # Later tests expect the checks that the migrations create, not those of the model.
+        migrations = "django_nobroker.migrations"
+        import_module(f"{migrations}.0021_job_check").combine(apps, editor)
+        import_module(f"{migrations}.0022_plain_job_check").use_plain_check(apps, editor)
         if connection.vendor == "postgresql":
             for model in (Job, Attempt):
                 # Else statistics come when the server has a moment for them.
