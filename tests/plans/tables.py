@@ -63,15 +63,17 @@ def make_anew():
             editor.delete_model(model)
             editor.create_model(model)
         sql.tune(connection.alias, editor)
-        # Later tests expect the checks that the migrations create, not those of the model.
-        migrations = "django_nobroker.migrations"
-        import_module(f"{migrations}.0021_job_check").combine(apps, editor)
-        import_module(f"{migrations}.0022_plain_job_check").use_plain_check(apps, editor)
         if connection.vendor == "postgresql":
             for model in (Job, Attempt):
                 # Else statistics come when the server has a moment for them.
                 table = editor.quote_name(model._meta.db_table)
                 editor.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
+    # Later tests expect the checks that the migrations create. The editor above adds those of the
+    # model only when it exits, so replacing them takes a second one.
+    with connection.schema_editor() as editor:
+        migrations = "django_nobroker.migrations"
+        import_module(f"{migrations}.0021_job_check").combine(apps, editor)
+        import_module(f"{migrations}.0022_plain_job_check").use_plain_check(apps, editor)
 
 
 def fill(rows):
