@@ -1,4 +1,4 @@
-"""Masks a job's secrets in what Celery's tracer logs, and keeps JobLogHandler in place."""
+"""Masks a job's secrets in what Celery's tracer logs."""
 
 from __future__ import annotations
 
@@ -9,35 +9,10 @@ from contextvars import ContextVar
 
 from ..events.log import escape_traceback, masked_exc_info
 from ..events.mail_loop import begin_report
-from ..log import JobLogHandler, handlers_of
 from ..models import Job
 from ..output.texts import JobTexts
 
 _texts: ContextVar[JobTexts] = ContextVar("texts")
-
-
-@contextmanager
-def keeping_job_logs() -> Iterator[None]:
-    """Hide each JobLogHandler while Celery sets up logging, and give it the same records after.
-
-    Celery removes handlers, changes levels, and stops the records of tasks from propagating.
-    """
-    found = [
-        (logger, logger.getEffectiveLevel(), handler)
-        for logger in map(logging.getLogger, (None, "celery", "celery.task", "celery.redirected"))
-        for handler in handlers_of(logger)
-        if isinstance(handler, JobLogHandler)
-    ]
-    for logger, _, handler in found:
-        logger.removeHandler(handler)
-    try:
-        yield
-    finally:
-        for logger, level, handler in found:
-            if handler not in handlers_of(logger):
-                logger.addHandler(handler)
-            if logger.getEffectiveLevel() > level:
-                logger.setLevel(level)
 
 
 @contextmanager

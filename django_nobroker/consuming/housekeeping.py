@@ -14,7 +14,7 @@ from .. import conf, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
 from ..models import HEARTBEAT_EVERY, AttemptLog, Step, WorkerProcess
-from ..sql.refusals import optional_table
+from ..sql.optional_tables import optional_table
 from ..transitions import logs
 from ..transitions.sweep import FULL_SEARCH_EVERY, PruneWindow
 

@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 
 from ..models import AttemptLog, Job
 from ..output.texts import JobTexts
-from ..sql.refusals import optional_table
+from ..sql.optional_tables import optional_table
 from ..values import log_lines
 
 

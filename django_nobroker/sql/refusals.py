@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 from django.apps import apps
-from django.db import Error, IntegrityError, connections, transaction
+from django.db import Error, IntegrityError
 from django.db.models import ForeignKey
 
 from ..exceptions import QueueError
@@ -60,29 +60,6 @@ def sqlstate(error: Error) -> str | None:
     """Return the code of an error, from psycopg 3 or 2."""
     cause = error.__cause__
     return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-
-
-def is_inaccessible(error: Error) -> bool:
-    """Return whether a table doesn't exist, or the user lacks a privilege on it."""
-    code = sqlstate(error) or next(iter(error.args), None)
-    # PostgreSQL's codes, MySQL's codes, and SQLite's message.
-    return code in ("42P01", "42501", 1142, 1143, 1146) or str(code).startswith("no such table")
-
-
-def savepoint_if_atomic(alias: str) -> AbstractContextManager[None]:
-    """Return a block whose failure leaves the caller's transaction usable, if there is one."""
-    return nullcontext() if connections[alias].get_autocommit() else transaction.atomic(using=alias)
-
-
-@contextmanager
-def optional_table(alias: str) -> Iterator[None]:
-    """Skip the rest of the block if its table is inaccessible, as it is before `migrate`."""
-    try:
-        with savepoint_if_atomic(alias):
-            yield
-    except Error as error:
-        if not is_inaccessible(error):
-            raise
 
 
 def foreign_keys_to_jobs() -> list[ForeignKey[Any, Any]]:

@@ -12,7 +12,7 @@ from django.db import connections
 from .. import conf, log, sql
 from ..models import AttemptLog, Job, Step
 from ..models.job import job_subquery
-from ..sql.refusals import optional_table
+from ..sql.optional_tables import optional_table
 from ..values import log_lines
 from ..values.redaction import Redactor
 

@@ -12,6 +12,7 @@ from django.db import Error
 from ...clock import monotonic
 from ...output.repeats import RepeatLog
 from ...sql import refusals
+from ...sql.optional_tables import is_inaccessible, savepoint_if_atomic
 from ...sql.shared import parts
 from ...transitions import logs
 from ..connections.own import STATEMENT_ERRORS, Unreachable, WorkerConnection
@@ -68,11 +69,11 @@ class SaveLogs(MaintenanceTask):
 
     def _write(self, rows: list[Row]) -> None:
         try:
-            with refusals.savepoint_if_atomic(self.context.alias):
+            with savepoint_if_atomic(self.context.alias):
                 logs.save(self.context.alias, rows)
         except Error as error:
             # After an outage they are saved again. These errors would only repeat.
-            if not (isinstance(error, STATEMENT_ERRORS) or refusals.is_inaccessible(error)):
+            if not (isinstance(error, STATEMENT_ERRORS) or is_inaccessible(error)):
                 raise
             self._warn(refusals.reason(error))
 

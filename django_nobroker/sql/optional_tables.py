@@ -1,0 +1,33 @@
+"""Lets work continue without a table that isn't migrated yet, or that the user can't access."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+
+from django.db import Error, connections, transaction
+
+from .refusals import sqlstate
+
+
+def is_inaccessible(error: Error) -> bool:
+    """Return whether a table doesn't exist, or the user lacks a privilege on it."""
+    code = sqlstate(error) or next(iter(error.args), None)
+    # PostgreSQL's codes, MySQL's codes, and SQLite's message.
+    return code in ("42P01", "42501", 1142, 1143, 1146) or str(code).startswith("no such table")
+
+
+def savepoint_if_atomic(alias: str) -> AbstractContextManager[None]:
+    """Return a block whose failure leaves the caller's transaction usable, if there is one."""
+    return nullcontext() if connections[alias].get_autocommit() else transaction.atomic(using=alias)
+
+
+@contextmanager
+def optional_table(alias: str) -> Iterator[None]:
+    """Skip the rest of the block if its table is inaccessible, as it is before `migrate`."""
+    try:
+        with savepoint_if_atomic(alias):
+            yield
+    except Error as error:
+        if not is_inaccessible(error):
+            raise
