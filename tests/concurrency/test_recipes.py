@@ -42,7 +42,12 @@ class Faults:
     """The rows that apply to every recipe. Each test begins with a running job."""
 
     forks = False
-    nobroker = {**QUICK, "HANDLER": "tests.concurrency.recipes.work", "API_CLIENTS": CLIENTS}
+    nobroker = QUICK | {
+        "HANDLER": "tests.concurrency.recipes.work",
+        "API_CLIENTS": CLIENTS,
+        # The job is leased while the recipe's other processes start and compete for the CPU.
+        "VISIBILITY_TIMEOUT": 10.0,
+    }
     queue_name = "default"
     # Whether the recipe runs nobroker_work, which renews leases and logs its stop.
     has_worker = True
@@ -95,7 +100,7 @@ class Faults:
     def test_job_that_outlasts_the_usual_lease_runs_once(self):
         until = fresh(self.job).lease_expires_at
         if self.has_worker:
-            later = until + timedelta(seconds=QUICK["VISIBILITY_TIMEOUT"])
+            later = until + timedelta(seconds=self.nobroker["VISIBILITY_TIMEOUT"])
             self.wait_for(lambda: fresh(self.job).lease_expires_at > later, "the renewals")
         else:
             alter(self.job, lease_expires_at=until - timedelta(minutes=2))
