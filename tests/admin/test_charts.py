@@ -1,7 +1,7 @@
 """Charts: the numbers that they show, and that what they are called is escaped."""
 
 import re
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from xml.etree import ElementTree
 
 from django.test import SimpleTestCase
@@ -95,6 +95,7 @@ class ChartTests(SimpleTestCase):
         for make, value, levels in (
             (charts.bars, 1, ["1", "0"]),
             (charts.bars, 4, ["5", "4", "3", "2", "1", "0"]),
+            (charts.steps, 0.0003, ["2 ms", "1 ms", "0"]),
             (charts.steps, 0.9, ["1 s", "500 ms", "0"]),
             (charts.steps, 90, ["2 min 0 s", "1 min 0 s", "0"]),
         ):
@@ -106,3 +107,13 @@ class ChartTests(SimpleTestCase):
             charts.bars("", minutes, []).ticks[:2], [("6.0%", "12:10"), ("26.0%", "12:20")]
         )
         self.assertEqual(charts.bars("", days, []).ticks[3], ("50.0%", "Jan\N{NO-BREAK SPACE}4"))
+
+    def test_week_is_labelled_by_its_days_in_any_time_zone(self):
+        # Berlin's clocks change on October 25.
+        first = datetime(2026, 10, 19, 15, tzinfo=UTC)
+        starts = [first + timedelta(hours=3 * step) for step in range(56)]
+        week = charts.TimeAxis(starts, list(map(str, starts)))
+        for zone in ("Europe/Berlin", "Asia/Kolkata"):
+            with self.subTest(zone), timezone.override(zone):
+                labels = [text.split() for _, text in charts.bars("", week, []).ticks]
+                self.assertEqual(labels, [["Oct", day] for day in ("20", "22", "24", "26")])

@@ -31,6 +31,8 @@ TICK_MINUTES = (1, 2, 5, 10, 15, 30, 60, 120, 240, 360, 720, 1440)
 DAY_FORMAT = "M\N{NO-BREAK SPACE}j"
 # A value is an outlier if it is over N times as large as every other in its series.
 OUTLIER = 10
+# The shortest axis of durations whose labels are whole milliseconds.
+LEAST_SECONDS = 0.002
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,7 @@ def steps(title: str, axis: TimeAxis, series: Sequence[Series], urls: Sequence[s
     A single outlier is cut off at the top, or it would flatten the rest of the chart.
     """
     known = [sorted(filter(None, one.values)) or [0.0] for one in series]
-    highest = max(map(_highest_drawn, known))
+    highest = max(LEAST_SECONDS, *map(_highest_drawn, known))
     # From 50 seconds, round up to whole minutes, and from 50 minutes to whole hours.
     unit = max(one for one in (1, figures.MINUTE, figures.HOUR) if one <= max(1, highest * 1.2))
     top = unit * _round_up(highest / unit)
@@ -163,6 +165,10 @@ def _ticks(starts: Sequence[datetime]) -> list[tuple[str, str]]:
         found = [at for at, time in enumerate(times) if (time.hour * 60 + time.minute) % every == 0]
         if len(places) > TICKS and len(found) > 2:
             places = found
+    # Long intervals don't begin at round times in every time zone, or after the clocks change.
+    new_days = [at for at in range(1, len(times)) if times[at].date() != times[at - 1].date()]
+    if len(new_days) > 2:
+        places = new_days if times[0].hour else [0, *new_days]
     places = places[:: math.ceil(len(places) / TICKS) or 1]
     days = {times[at].date() for at in places}
     form = DAY_FORMAT if len(days) == len(places) > 2 else "H:i"
