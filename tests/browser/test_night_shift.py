@@ -125,6 +125,15 @@ class NightShiftTests(BrowserTestCase):
         page = self.open("nobroker_deadletter_changelist", user=root(), viewport=PHONE)
         self.see(page.locator("#result_list tbody tr")).to_be_in_viewport(ratio=0.99)
 
+    def test_menus_fit_a_narrow_window(self):
+        bury(in_task_group, "down", task="shop.billing.tasks.send_the_monthly_invoice_reminder")
+        page = self.open("nobroker_deadletter_changelist", user=root())
+        menu = page.locator(".nobroker-menu", has=page.locator("summary", has_text="Task"))
+        menu.locator("summary").click()
+        for width in (390, 768, 900, 1024, 1280):
+            page.set_viewport_size({"width": width, "height": 900})
+            self.see(menu.locator("> div")).to_be_in_viewport(ratio=0.99)
+
     def test_a_queue_is_paused_and_resumed(self):
         emails, others = Queue("emails"), Queue("others")
         payload = {"to": "kim@example.org"}
