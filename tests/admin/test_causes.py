@@ -304,6 +304,12 @@ class SearchTests(CauseCase):
         self.assertContains(page, "There are 3 dead letters in all.")
         self.assertNotContains(self.client.get(LETTERS), "No dead letters match.")
 
+    def test_clearing_the_filters_keeps_a_popup(self):
+        dead()
+        for url in (JOBS, LETTERS):
+            page = self.client.get(url, {"q": "pears", "_popup": 1, "_to_field": "id"})
+            self.assertRegex(page.text, r'href="\?_popup=1&amp;_to_field=id">(Clear all|There is)')
+
     def test_active_filters_are_named_and_each_can_be_removed(self):
         dead()
         page = self.client.get(LETTERS, {"queue": "emails", "q": "no"})

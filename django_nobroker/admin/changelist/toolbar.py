@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
+from django.contrib.admin.options import IS_POPUP_VAR, TO_FIELD_VAR
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.utils import timezone
 from django.utils.translation import gettext as _
@@ -39,6 +40,12 @@ class Toolbar(NamedTuple):
     def list_url(self) -> str:
         """The URL of the selection as a list."""
         return self._url(self.cl.model_admin.address("changelist"), [])
+
+    @property
+    def unfiltered_url(self) -> str:
+        """The URL without the search and the filters. A popup stays a popup."""
+        removed = self.cl.params.keys() - {IS_POPUP_VAR, TO_FIELD_VAR}
+        return str(self.cl.get_query_string(dict.fromkeys(removed)))
 
     @property
     def causes_url(self) -> str:
