@@ -52,8 +52,17 @@ class OverviewAdmin(BaseAdmin):
     """The overview's entry in the admin's index. The site's `JobAdmin` decides what it shows."""
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.changelist_view)
-        return [path("", view, name="nobroker_joboverview_changelist")]
+        wrap = self.admin_site.admin_view
+        return [
+            path("", wrap(self.changelist_view), name="nobroker_joboverview_changelist"),
+            # It refuses everyone, but projects' tests reverse it for each registered model.
+            path("add/", wrap(self.add_view), name="nobroker_joboverview_add"),
+        ]
+
+    def has_module_permission(self, request: HttpRequest) -> bool:
+        if not self.has_view_permission(request):
+            return False
+        return self.admin_site.get_model_admin(Job).has_module_permission(request)
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return Bar(self.admin_site, request).visible(Job, "job_overview") is not None

@@ -36,6 +36,9 @@ def has_just_begun(queue: QueueOverview) -> bool:
 
 def is_held_up(queue: QueueOverview) -> bool:
     """Return whether all running jobs are taking far longer than the recent rate suggests."""
+    # The queue's other slots may be serving another queue at this moment.
+    if any(step.done or step.failed for step in queue.hour[-2:]):
+        return False
     expected = jobs_per_minute(queue) * queue.shortest_run / 60
     return queue.shortest_run >= LEAST_SECONDS and (not expected or expected >= MISSED_JOBS)
 

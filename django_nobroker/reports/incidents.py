@@ -47,6 +47,7 @@ class Incident(NamedTuple):
     is_older: bool
     during: TaskCounts
     before: TaskCounts
+    failed_last_hour: int
 
 
 def find(alias: str, now: datetime) -> tuple[list[Incident], list[Incident]]:
@@ -62,13 +63,15 @@ def find(alias: str, now: datetime) -> tuple[list[Incident], list[Incident]]:
         steps = [Step(hours.edges[0], stats.before), *map(Step, hours.edges, stats.steps[:-2])]
         steps += map(Step, minutes.edges, minutes.tasks.get(task, task_stats.TaskStats()).steps)
         steps = [step for step in steps if step.counts.attempts]
+        failed = sum(step.counts.failed for step in steps if now - step.start < timedelta(hours=1))
         # The run times of different tasks can't be compared.
         slow_at = None if task == TaskTotal.OTHERS else slow_from(steps)
         for found, at in ((failing, failing_from(steps, now)), (slow, slow_at)):
             if at is not None:
                 since, is_older = steps[at].start, steps[at].counts is stats.before
                 sums = _total(steps[at + is_older :]), _total(steps[:at])
-                found.append(Incident(task, since, since >= minutes.edges[0], is_older, *sums))
+                is_exact = since >= minutes.edges[0]
+                found.append(Incident(task, since, is_exact, is_older, *sums, failed))
     failing.sort(key=lambda one: -one.during.failed)
     slow.sort(key=lambda one: -one.during.run_seconds)
     return failing, slow
@@ -80,9 +83,15 @@ def of_queue(queue: QueueOverview, now: datetime) -> Incident | None:
     steps = [step for step in steps if step.counts.attempts]
     if (at := failing_from(steps, now)) is None:
         return None
-    is_older = steps[at].start == queue.hour[0].begins
-    since, during, before = steps[at].start, _total(steps[at:]), _total(steps[:at])
-    return Incident("", since, is_exact=True, is_older=is_older, during=during, before=before)
+    return Incident(
+        task="",
+        since=steps[at].start,
+        is_exact=True,
+        is_older=steps[at].start == queue.hour[0].begins,
+        during=_total(steps[at:]),
+        before=_total(steps[:at]),
+        failed_last_hour=_total(steps).failed,
+    )
 
 
 def failing_from(steps: Sequence[Step], now: datetime) -> int | None:

@@ -3,17 +3,20 @@
 import html
 import re
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from unittest import mock
 
+from django.apps import apps
 from django.contrib import admin
 from django.test import override_settings
 from django.urls import path, reverse
+from django.utils.html import strip_tags
 
 from django_nobroker import Queue, transitions
 from django_nobroker.admin import JobAdmin, QueueControlAdmin, WorkerAdmin
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import DatabaseNotReady
-from django_nobroker.models import Job, Minute, WorkerProcess
+from django_nobroker.models import Job, Minute, TaskTotal, WorkerProcess
 from django_nobroker.reports import backlogs, stats
 from django_nobroker.sql import formats
 from tests.support.admin_pages import JOBS, PageTestCase
@@ -85,6 +88,19 @@ class FindingTests(PageTestCase):
             self.assertIn(name, row.name)
             count_attempts("shop.resize", failed=20)
 
+    def test_failing_task_does_not_hide_another_failing_queue(self):
+        count_attempts("shop.nightly", failed=500, at=ago(600))
+        count_attempts("shop.pay", failed=90)
+        Minute.objects.create(queue="orders", minute=ago(2), failed=90)
+        Minute.objects.create(queue="images", minute=ago(2), done=5, failed=20)
+        rows = self.client.get(URL).context["findings"]
+        self.assertEqual([strip_tags(row.name) for row in rows], ["nightly", "pay", "images"])
+
+    def test_failures_of_uncounted_tasks_link_to_no_list(self):
+        count_attempts(TaskTotal.OTHERS, failed=9)
+        [row] = self.client.get(URL).context["findings"]
+        self.assertRegex(row.figure, "^9 of 9 attempts failed")
+
     def test_older_slowdown_is_dated_to_the_hour(self):
         count_attempts(EVIL, done=[1] * 20, at=ago(600))
         count_attempts(EVIL, done=[3] * 20, at=(start := ago(300)))
@@ -117,7 +133,7 @@ class FindingTests(PageTestCase):
         backlog("slow", waited=1, per_minute=10)
         self.assertIn(">slow<", self.assert_backlog("About 3 min").name)
 
-    def test_hung_jobs_replace_the_estimate(self):
+    def test_long_jobs_replace_the_estimate_once_no_others_finish(self):
         add_worker()
         backlog(per_minute=28)
         Queue("bulk").lease(3)
@@ -125,6 +141,8 @@ class FindingTests(PageTestCase):
         running.update(leased_by="w", lease_expires_at=Ahead(900))
         self.assert_backlog("of work")
         running.update(leased_at=Ahead(-300))
+        self.assert_backlog("of work")
+        Minute.objects.filter(minute__gt=ago(4)).delete()
         self.assert_backlog("3 jobs have been running for")
         self.assertContains(self.client.get(URL), "<strong>3</strong> of 4 slots")
 
@@ -179,6 +197,17 @@ class PermissionTests(PageTestCase):
         for url in (URL, f"{JOBS}overview/"):
             self.assertEqual(self.client.get(url).status_code, 403)
         self.assertNotContains(self.client.get("/admin/"), "Overview")
+
+    def test_index_hides_the_overview_with_the_job_list(self):
+        with mock.patch.object(JobAdmin, "has_module_permission", return_value=False):
+            self.assertNotContains(self.client.get("/admin/"), "Overview")
+
+    def test_every_registered_model_has_a_list_and_an_add_url(self):
+        models = apps.get_app_config("nobroker").get_models()
+        for model, page in product(filter(admin.site.is_registered, models), ("changelist", "add")):
+            with self.subTest(model=model.__name__, page=page):
+                url = reverse(f"admin:nobroker_{model._meta.model_name}_{page}")
+                self.assertIn(self.client.get(url, follow=True).status_code, (200, 403))
 
     def test_error_is_masked(self):
         bury(wrapped, "bad canary-1", task="shop.pay", payload={"password": "canary-1"})

@@ -16,7 +16,7 @@ from django.utils.formats import date_format
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from ...models import Attempt
+from ...models import Attempt, TaskTotal
 from ...models.membership import Among
 from ...reports import backlogs, incidents
 from ...reports.figures import HOUR, clock, duration, number, percent, rate
@@ -77,12 +77,14 @@ class Findings:
         yield from map(self._slow, slow[:MOST_TASKS])
 
     def of_failing_queues(self, queues: Sequence[QueueOverview]) -> Iterator[Finding]:
-        """Yield the failing queues if no task explains them. Jobs of HTTP workers have no task."""
+        """Yield the failing queues that no task explains. Jobs of HTTP workers have no task."""
         failing_tasks, _slow = self._incidents
-        if failing_tasks:
-            return
-        for queue in queues:
-            if one := incidents.of_queue(queue, self.now):
+        found = [(queue, one) for queue in queues if (one := incidents.of_queue(queue, self.now))]
+        # The tasks' counters don't name a queue, so only the sums can be compared.
+        unexplained = sum(one.during.failed for _queue, one in found)
+        unexplained -= sum(one.failed_last_hour for one in failing_tasks)
+        for queue, one in found:
+            if unexplained >= one.during.failed / 2:
                 url = self.jobs_url(queue=queue.queue, failed_since=one.since)
                 name = cells.link(self._queue_url(queue), queue.queue)
                 since = self._since(one.since, _("since %s"))
@@ -123,6 +125,7 @@ class Findings:
     def _failing(self, incident: Incident, error: str) -> Finding:
         text = _failures(incident)
         url = self.jobs_url(**job_filters(incident.task), failed_since=incident.since)
+        url = "" if incident.task == TaskTotal.OTHERS else url
         return self._of_task(incident, _("Failing"), "dead", cells.link(url, text), error)
 
     def _slow(self, incident: Incident) -> Finding:
