@@ -76,7 +76,7 @@ def metrics(request: HttpRequest) -> HttpResponse:
 @for_monitors
 def health(request: HttpRequest) -> HttpResponse:
     """Return the health check, with status 503 if there is any problem."""
-    found = check_all()
+    found = check_all(may_import=False)
     return answer(found, is_healthy=found.ok)
 
 
@@ -86,7 +86,7 @@ def ready(request: HttpRequest) -> HttpResponse:
 
     A missing worker must not take a web server out of service.
     """
-    found = check(sql.database())
+    found = check(sql.database(), may_import=False)
     return answer(found, is_healthy=found.can_enqueue)
 
 

@@ -6,6 +6,7 @@ them are blocked.
 
 from __future__ import annotations
 
+import sys
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
@@ -60,13 +61,23 @@ def find(alias: str) -> Hangs:
     return Hangs(sorted(holders), sorted(parents))
 
 
-def without_time_limit(presence: Presence) -> list[Job]:
-    """Return the running jobs that have shown no progress for MAX_WAIT, and that nothing ends."""
+def without_time_limit(presence: Presence, *, may_import: bool) -> list[Job]:
+    """Return the running jobs that have shown no progress for MAX_WAIT, and that nothing ends.
+
+    Without `may_import`, leave out those whose task or handler this process hasn't imported.
+    """
     # The lease of an atomic job isn't renewed while its row is locked.
     is_held = Q(lease_expires_at__gt=Now()) | Q(leased_by__in=presence.identities)
     jobs = Job.objects.using(presence.alias).filter(Among(_silent(presence.alias, is_held)))
     found = jobs.only("queue", "task", "backend", "metadata_text")
-    return [job for job in found if not _time_limit(job)]
+    return [job for job in found if (may_import or _is_imported(job)) and not _time_limit(job)]
+
+
+def _is_imported(job: Job) -> bool:
+    if job.task:
+        return tasks.if_imported(job.task) is not None
+    path = current().options(job.queue).handler
+    return not path or path.rpartition(":" if ":" in path else ".")[0] in sys.modules
 
 
 def _time_limit(job: Job) -> float | None:
@@ -77,6 +88,8 @@ def _time_limit(job: Job) -> float | None:
             return limit
         if not job.task:
             return options.handler_policy().timeout
+        if task := tasks.if_imported(job.task):
+            return policy_of(task.func).timeout
         if adapter := adapters.find(job.task, job.backend):
             return adapter.handler(job)[1].timeout
         return policy_of(tasks.find(job.task).func).timeout

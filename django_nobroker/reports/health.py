@@ -92,17 +92,20 @@ class Health:
         return {"ok": self.ok, **asdict(self)}
 
 
-def check_all() -> Health:
+def check_all(*, may_import: bool = True) -> Health:
     """Check the main job database, and add the problems of those that TASKS names."""
-    main, *others = map(check, job_databases())
+    main, *others = (check(alias, may_import=may_import) for alias in job_databases())
     for other in others:
         main.problems += [f"[{other.database}] {text}" for text in other.problems]
         main.warnings += [f"[{other.database}] {text}" for text in other.warnings]
     return main
 
 
-def check(alias: str) -> Health:
-    """Check the database and the workers. Errors are returned in `problems`, not raised."""
+def check(alias: str, *, may_import: bool = True) -> Health:
+    """Check the database and the workers. Errors are returned in `problems`, not raised.
+
+    `may_import` allows importing the task of a long job, which can be slow, for its time limit.
+    """
     health, presence = Health(alias), Presence(alias)
     try:
         health.format = formats.version(alias)
@@ -110,7 +113,7 @@ def check(alias: str) -> Health:
             _check_cache(health)
             _check_workers(health)
             _check_queues(health, presence)
-            _check_long_runs(health, presence)
+            _check_long_runs(health, presence, may_import=may_import)
             _check_failures(health)
             _check_schedules(health, presence)
             _check_periodic_setting(health, presence)
@@ -294,9 +297,13 @@ def _check_hangs(health: Health) -> None:
 
 
 def _check_long_runs(
-    health: Health, presence: Presence, queues: Collection[str] | None = None
+    health: Health,
+    presence: Presence,
+    queues: Collection[str] | None = None,
+    *,
+    may_import: bool = True,
 ) -> None:
-    found = hangs.without_time_limit(presence)
+    found = hangs.without_time_limit(presence, may_import=may_import)
     _report(
         health.warnings,
         [

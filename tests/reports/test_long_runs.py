@@ -1,7 +1,12 @@
 """The warning about a job that runs for MAX_WAIT without progress."""
 
+import json
+import sys
+from contextlib import redirect_stderr, redirect_stdout
+from io import StringIO
 from unittest import skipUnless
 
+from django.core.management import call_command
 from django.test import TestCase
 
 from django_nobroker import Job, Queue, policy
@@ -9,6 +14,10 @@ from django_nobroker.clock import Ahead, Now
 from django_nobroker.reports import health, stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import HOUR, alter
+
+from .test_views import TOKEN, ViewCase
+
+NOISY = f"{__package__}.noisy"
 
 
 @policy(timeout=9 * HOUR)
@@ -60,3 +69,30 @@ class LongRunTests(TestCase):
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_no_warning_if_the_task_has_a_time_limit(self):
         self.assertEqual(self.warnings(task=limited_task.module_path), "")
+
+
+class ImportTests(ViewCase):
+    def setUp(self):
+        Queue().enqueue_many(range(2))
+        self.job, _ = Queue().lease(2)
+        alter(self.job, task=f"{NOISY}.handle")
+        Job.objects.update(leased_at=Ahead(-HOUR), lease_expires_at=Ahead(HOUR))
+        options = {"METRICS_TOKEN": TOKEN, "HANDLER": f"{NOISY}.handle"}
+        self.enterContext(self.settings(NOBROKER=options))
+        self.addCleanup(sys.modules.pop, NOISY, None)
+
+    def test_health_urls_import_no_task_or_handler(self):
+        for page in ("health", "health/ready"):
+            self.assertEqual(self.get(page).json()["warnings"], [])
+        self.assertNotIn(NOISY, sys.modules)
+
+    def test_health_url_warns_about_an_imported_handler(self):
+        for path in ("json.dumps", "json:JSONEncoder.encode"):
+            with self.settings(NOBROKER={"METRICS_TOKEN": TOKEN, "HANDLER": path}):
+                self.assertContains(self.get("health"), "without progress")
+
+    def test_output_of_an_import_stays_out_of_the_json(self):
+        with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
+            call_command("nobroker", "health", "--json")
+        self.assertIn(f"job {self.job.pk} ", json.loads(output.getvalue())["warnings"][0])
+        self.assertIn("Loading", errors.getvalue())

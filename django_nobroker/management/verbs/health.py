@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -36,7 +38,9 @@ class Command(Verb):
     picks_databases = True
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        found = health.check(alias) if options["database"] else health.check_all()
+        # The check may import a task's module, whose output would break the JSON.
+        with redirect_stdout(sys.stderr):
+            found = health.check(alias) if options["database"] else health.check_all()
         if options["json"]:
             self.stdout.write(json.dumps(found.as_dict(), default=plain))
         else:
