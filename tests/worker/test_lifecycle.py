@@ -1,7 +1,8 @@
 """`worker_started` and `worker_stopped` for a worker inside another program."""
 
 import sys
-from signal import SIG_IGN, SIGTERM, getsignal
+from functools import partial
+from signal import SIG_IGN, SIGTERM, getsignal, raise_signal
 from signal import signal as set_handler
 from unittest import mock
 
@@ -12,6 +13,7 @@ from django_nobroker import Queue, Worker
 from django_nobroker.clock import monotonic
 from django_nobroker.signals import job_done, worker_started, worker_stopped
 from django_nobroker.worker.claiming import stop_conditions
+from django_nobroker.worker.runtime import process
 from tests.support.work import eventually, run, states, work, worker
 
 
@@ -55,25 +57,43 @@ class LifecycleTests(TransactionTestCase):
         with self.assertRaises(SystemExit):
             work(do_nothing)
 
-    def handlers_in_jobs(self, handler, **options):
-        """Install a SIGTERM handler where Celery's start-up can; return those that two jobs see."""
-        seen = []
-        one = worker(lambda job: seen.append(getsignal(SIGTERM)), handle_signals=True, **options)
-        one.on_start = lambda: set_handler(SIGTERM, handler)
-        Queue().enqueue_many(range(2))
-        one.run()
-        return seen
+    def assert_stops_gracefully(self, replace):
+        """Replace the SIGTERM handler where Celery's start-up can, and signal the second job."""
+
+        def handler(job):
+            if job.payload == "first":
+                Queue().enqueue("second")
+            else:
+                raise_signal(SIGTERM)
+                eventually(lambda: one._latest_run.context.was_told_to_stop)
+
+        before = getsignal(SIGTERM)
+        for concurrency in (1, 2):
+            Queue().enqueue("first", max_attempts=1)
+            one = worker(handler, handle_signals=True, concurrency=concurrency)
+            one.on_start = lambda: set_handler(SIGTERM, replace(getsignal(SIGTERM)))
+            stats = one.run()
+            self.assertEqual((stats.succeeded, stats.failed), (2, 0))
+            self.assertFalse(one._latest_run.context.is_aborting)
+            self.assertIs(getsignal(SIGTERM), before)
 
     def test_project_keeps_its_sigterm_handler_whatever_a_receiver_installs(self):
-        own, before = mock.Mock(), getsignal(SIGTERM)
+        own = mock.Mock()
         self.connect(worker_started, lambda **kwargs: set_handler(SIGTERM, mock.Mock()))
-        for concurrency in (1, 2):
-            with self.subTest(concurrency=concurrency):
-                self.assertEqual(self.handlers_in_jobs(own, concurrency=concurrency), [own, own])
-                self.assertIs(getsignal(SIGTERM), before)
+        self.assert_stops_gracefully(lambda usual: own)
+        self.assertEqual(own.call_count, 2)
+
+    def test_sigterm_handler_that_exits_or_fails_lets_the_job_finish(self):
+        self.assert_stops_gracefully(lambda usual: mock.Mock(side_effect=SystemExit))
+        with self.assertLogs("django_nobroker", "ERROR"):
+            self.assert_stops_gracefully(lambda usual: mock.Mock(side_effect=ValueError))
+
+    @mock.patch.object(process, "SAME_STOP_WITHIN", 0.0)
+    def test_sigterm_that_is_passed_on_late_is_no_second_signal(self):
+        self.assert_stops_gracefully(partial)
 
     def test_sigterm_that_is_ignored_during_start_up_is_handled_again(self):
-        self.assertEqual([callable(one) for one in self.handlers_in_jobs(SIG_IGN)], [True, True])
+        self.assert_stops_gracefully(lambda usual: SIG_IGN)
 
     def test_transaction_that_a_receiver_leaves_open_affects_nothing(self):
         def receive(**kwargs):
