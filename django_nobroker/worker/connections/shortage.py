@@ -80,6 +80,9 @@ class Waiter(Protocol):
     def holds_scarce(self) -> bool:
         """Return whether its job already has a connection that others may be waiting for."""
 
+    def is_refusal_free(self) -> bool:
+        """Return whether its job can fail for lack of a connection without using an attempt."""
+
     def pause(self, seconds: float) -> bool:
         """Sleep, and return whether it may go on waiting."""
 
@@ -124,6 +127,11 @@ class Shortage:
         """Whether jobs have waited for as long as they may, and are still being refused."""
         has_waited = monotonic() - self._stalled_since >= LONGEST_WAIT
         return self._has_given_up and has_waited and self.was_refused
+
+    @property
+    def is_bypassed(self) -> bool:
+        """Whether jobs should leave their slots to those that don't need this database."""
+        return self.is_exhausted and not any(one._stores_jobs for one in shortages_like(self.alias))
 
     def note_refusal(self, error: BaseException) -> None:
         """Begin or prolong the shortage."""
@@ -232,8 +240,7 @@ class Shortage:
         return True
 
     def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
-        if self.is_exhausted and not any(one._stores_jobs for one in shortages_like(self.alias)):
-            # Leave the slot to jobs that don't need this database.
+        if self.is_bypassed and waiter.is_refusal_free():
             return False
         if self.is_starved and (waiter.is_stopping() or waiter.holds_scarce()):
             return False
