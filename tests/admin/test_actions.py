@@ -36,6 +36,14 @@ class RetryTests(Asking):
         self.assertContains(question, "2 selected jobs will be skipped")
         self.assertContains(question, "“Run now”")
 
+    def test_confirmation_of_many_jobs_counts_them_by_queue_and_error(self):
+        jobs = [*dead(6), *dead(3, error_class="KeyError"), *dead(2, queue="sync")]
+        dead()  # not selected
+        question = self.ask("retry", jobs)
+        self.assertContains(question, "<strong>emails</strong>, builtins.ValueError: 6<")
+        self.assertContains(question, "<strong>emails</strong>, KeyError: 3<")
+        self.assertContains(question, "<strong>sync</strong>, builtins.ValueError: 2<")
+
     def test_nothing_changes_before_the_confirmation(self):
         jobs = dead(3)
         question = self.ask("retry", jobs[:2])

@@ -51,6 +51,8 @@ class JobPageTests(TestCase):
             with self.subTest(job=job.id), CaptureQueriesContext(connection) as queries:
                 self.read(job)
             self.assertLessEqual(sum("SAVEPOINT" not in one["sql"] for one in queries), 15)
+            # Inside a transaction, the logs are read in a savepoint.
+            self.assertLessEqual(len(queries), 15 + 2)
         self.assertIn("&quot;sent&quot;: 1", self.read(done))
 
     def test_row_content_is_escaped(self):

@@ -49,10 +49,16 @@ class TaskPageTests(TestCase):
         self.assertIn(counts, text(self.client.get(PAGE)))
 
     def test_task_page_shows_failure_rate_and_run_times(self):
-        count_attempts(TASK, done=[8] * 10 + [16] * 9 + [50], failed=5, dead=1)
+        count_attempts(TASK, done=[4] * 9 + [8] + [12] * 8 + [16, 50], failed=5, dead=1)
         page = text(self.client.get(PAGE))
         self.assertIn("Done 20 Failed attempts 5 Failure rate 20.0% Jobs that died 1", page)
         self.assertIn("Median 8 s 95th percentile 16 s Longest 50 s", page)
+
+    def test_failures_before_the_period_do_not_inflate_the_failure_rate(self):
+        count_attempts(TASK, failed=1, dead=1, at=hours_ago(30))
+        finished("dead", ago=30 * 3600)
+        count_attempts(TASK, done=[1] * 4)
+        self.assertIn("Failure rate 0.0% day before: 100.0%", text(self.client.get(PAGE)))
 
     def test_figures_stand_beside_those_of_the_period_before(self):
         count_attempts(TASK, done=[1] * 12_000, at=hours_ago(30))

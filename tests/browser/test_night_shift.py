@@ -78,7 +78,11 @@ class NightShiftTests(BrowserTestCase):
         page.get_by_role("link", name="API returned 402").click()
         active = page.get_by_role("list", name="Active filters")
         self.see(active.get_by_text("API returned 402 for …")).to_be_in_viewport()
-        self.see(page.locator("summary", has_text="Queue")).to_be_in_viewport()
+        menu = page.locator("summary", has_text="Queue")
+        self.see(menu).to_be_in_viewport()
+        menu.click()
+        self.see(page.locator(".nobroker-menu[open] a").first).to_be_in_viewport()
+        menu.click()
 
         page.get_by_role("link", name="By cause", exact=True).click()
         self.press(page, "Retry all… API returned 503")

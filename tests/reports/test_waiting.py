@@ -111,6 +111,13 @@ class WaitingTests(TestCase):
         WorkerProcess.objects.filter(pk=everywhere.pk).update(heartbeat_at=Ahead(-GONE_AFTER - 5))
         self.assertEqual(whys(job), [WaitReason.NO_WORKER])
 
+    def test_worker_counts_only_if_its_patterns_match_the_queue(self):
+        job = self.queue.enqueue({})
+        WorkerProcess.objects.update(queues="email*, !*-test")
+        self.assertEqual(whys(job), [WaitReason.NEXT])
+        WorkerProcess.objects.update(queues="email*, !*mails")
+        self.assertEqual(whys(job), [WaitReason.NO_WORKER])
+
     def test_payload_job_without_a_handler_says_so(self):
         self.assertEqual(
             whys(Queue("reports").enqueue({})), [WaitReason.NO_HANDLER, WaitReason.NEXT]
