@@ -7,7 +7,7 @@ from io import StringIO
 from unittest import skipUnless
 
 from django.core.management import call_command
-from django.test import TestCase
+from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, policy
 from django_nobroker.clock import Ahead, Now
@@ -15,8 +15,7 @@ from django_nobroker.reports import health, stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import HOUR, alter
 
-from .test_views import TOKEN, ViewCase
-
+TOKEN = "s3cret-of-the-monitor"
 NOISY = f"{__package__}.noisy"
 
 
@@ -71,7 +70,8 @@ class LongRunTests(TestCase):
         self.assertEqual(self.warnings(task=limited_task.module_path), "")
 
 
-class ImportTests(ViewCase):
+@override_settings(ROOT_URLCONF="django_nobroker.urls")
+class ImportTests(TestCase):
     def setUp(self):
         Queue().enqueue_many(range(2))
         self.job, _ = Queue().lease(2)
@@ -80,6 +80,9 @@ class ImportTests(ViewCase):
         options = {"METRICS_TOKEN": TOKEN, "HANDLER": f"{NOISY}.handle"}
         self.enterContext(self.settings(NOBROKER=options))
         self.addCleanup(sys.modules.pop, NOISY, None)
+
+    def get(self, page):
+        return self.client.get(f"/{page}", headers={"Authorization": f"Bearer {TOKEN}"})
 
     def test_health_urls_import_no_task_or_handler(self):
         for page in ("health", "health/ready"):
