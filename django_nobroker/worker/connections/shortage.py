@@ -80,8 +80,8 @@ class Waiter(Protocol):
     def holds_scarce(self) -> bool:
         """Return whether its job already has a connection that others may be waiting for."""
 
-    def is_refusal_free(self) -> bool:
-        """Return whether its job can fail for lack of a connection without using an attempt."""
+    def bypass_key(self) -> str | None:
+        """Return the name of its job's handler, or None if the job must always wait."""
 
     def pause(self, seconds: float) -> bool:
         """Sleep, and return whether it may go on waiting."""
@@ -106,6 +106,8 @@ class Shortage:
         self._has_given_up = False
         # Whether a worker of this process claims its jobs from this database.
         self._stores_jobs = False
+        # Handlers that have let a refusal through. One that catches it might drop its work.
+        self._bypass_keys: set[str] = set()
 
     @property
     def is_active(self) -> bool:
@@ -146,6 +148,10 @@ class Shortage:
                 self.alias,
                 one_line(error),
             )
+
+    def allow_bypass(self, key: str) -> None:
+        """Let the jobs of a handler fail without waiting while `is_bypassed`."""
+        self._bypass_keys.add(key)
 
     def note_refused_worker(self, identity: str) -> None:
         """Begin or prolong the shortage because another process was refused."""
@@ -240,7 +246,7 @@ class Shortage:
         return True
 
     def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
-        if self.is_bypassed and waiter.is_refusal_free():
+        if self.is_bypassed and waiter.bypass_key() in self._bypass_keys:
             return False
         if self.is_starved and (waiter.is_stopping() or waiter.holds_scarce()):
             return False

@@ -97,8 +97,8 @@ class ThreadWaiter:
             return False
         return bool(self._thread.scarce() or self._scoped.runner_connections.scarce())
 
-    def is_refusal_free(self) -> bool:
-        return self._scoped is not None and self._scoped.is_refusal_free
+    def bypass_key(self) -> str | None:
+        return None if self._scoped is None else self._scoped.bypass_key
 
     def pause(self, seconds: float) -> bool:
         if (scoped := self._scoped) is None:
