@@ -22,6 +22,7 @@ RELEASES = (
     "810191f3",
     "c4a53eab",
     "5dad051b",
+    "70ebca65",
 )
 # These promise every method without an underscore. Later ones promise what their manual names.
 WITH_ALL_METHODS = RELEASES[:4]
