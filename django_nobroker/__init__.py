@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .outcomes import Reject, Retry, Snooze
     from .policies import BackoffPolicy, policy
     from .queue import Queue
-    from .reports.stats import QueueStats
+    from .reports.statistics.stats import QueueStats
     from .tasks.decorator import TaskContext, task
     from .transitions import CompactionResult
     from .worker import Worker, WorkerStats
@@ -44,7 +44,7 @@ _HOMES = {
     "NobrokerError": "exceptions",
     "Queue": "queue",
     "QueueError": "exceptions",
-    "QueueStats": "reports.stats",
+    "QueueStats": "reports.statistics.stats",
     "Rate": "gates",
     "Reject": "outcomes",
     "Retry": "outcomes",

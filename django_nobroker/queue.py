@@ -36,8 +36,8 @@ from .policies import (
     wait_after,
 )
 from .reconnecting import closes_broken_connections
-from .reports import stats
-from .reports.stats import QueueStats
+from .reports.statistics import stats
+from .reports.statistics.stats import QueueStats
 from .sql import refusals
 from .steps import Checkpoints
 from .tasks import forwarding

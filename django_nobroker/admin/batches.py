@@ -22,7 +22,7 @@ from ..models.batches import is_batch_id
 from ..reports import batches, figures
 from ..reports.access import may
 from ..reports.batches import BatchSummary
-from ..reports.graph import Graph, JobNode, Rest
+from ..reports.jobs.graph import Graph, JobNode, Rest
 from . import databases, journal
 from .display import graphs
 from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation

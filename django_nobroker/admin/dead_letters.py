@@ -12,7 +12,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy
 
 from ..models import DeadLetter, State
-from ..reports.states import stored_as
+from ..reports.jobs.states import stored_as
 from .changelist import actions
 from .changelist.exporting import export, export_csv
 from .changelist.filters import RELATED, Before, ByCause, ByDay, ByError, ByQueue, ByTask, Since

@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from ..models import SETTLED, Job
-from ..reports.states import DELAYED, FAILING, Status
+from ..reports.jobs.states import DELAYED, FAILING, Status
 from ..values.keys import whole_number_in
 from . import gates
 from .action_log import log_view

@@ -16,10 +16,10 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.translation import gettext as _
 
 from ..models import DeadLetter, Job, State
-from ..reports import counts
-from ..reports.counts import JobCount
 from ..reports.figures import number
-from ..reports.states import DUE, FAILING, Status
+from ..reports.jobs import counts
+from ..reports.jobs.counts import JobCount
+from ..reports.jobs.states import DUE, FAILING, Status
 
 # The tab of each page, and of each value of the state filter that isn't a tab's own name.
 _PAGES = {

@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy as _
 from .. import transitions
 from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Job, JobQuerySet, State
 from ..reports.figures import about, number
-from ..reports.states import status_of
+from ..reports.jobs.states import status_of
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.

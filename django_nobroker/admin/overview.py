@@ -16,8 +16,10 @@ from django.utils.translation import gettext as _
 
 from ..clock import Now
 from ..models import Job, JobOverview, QueueControl, Total, WorkerProcess
-from ..reports import activity, backlogs, figures, health, stats
-from ..reports.stats import QueueOverview
+from ..reports import figures, health
+from ..reports.health import backlogs
+from ..reports.statistics import activity, stats
+from ..reports.statistics.stats import QueueOverview
 from . import databases
 from .display import charts
 from .display.findings import Finding, Findings

@@ -18,8 +18,9 @@ from django.utils.translation import gettext as _
 from .. import conf, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, QueueControl
-from ..reports import activity, figures, health, stats
+from ..reports import figures, health
 from ..reports.access import may
+from ..reports.statistics import activity, stats
 from . import databases, journal
 from .display import cells
 from .display.queue_rows import QueueRow, charted

@@ -27,8 +27,8 @@ from ..output.texts import JobTexts
 from ..reports import figures, health
 from ..reports.access import may
 from ..reports.figures import Moment
+from ..reports.jobs.states import Status
 from ..reports.schedules import is_late, with_status
-from ..reports.states import Status
 from ..tasks.calls import ignored_keys
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
 from ..transitions import periodic

@@ -21,7 +21,7 @@ from ..clock import Now
 from ..models import Job
 from ..reports.access import is_hidden, may
 from ..reports.figures import moment
-from ..reports.states import status_of
+from ..reports.jobs.states import status_of
 from ..tasks.databases import job_databases
 from ..values.keys import subject_of
 

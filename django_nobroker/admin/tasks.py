@@ -15,12 +15,12 @@ from django.utils.translation import gettext_lazy
 
 from .. import conf
 from ..models import TaskTotal
-from ..reports import task_jobs, task_stats
-from ..reports.activity import Period
 from ..reports.figures import duration, instant, moment, number, percent
-from ..reports.states import DUE, Status
-from ..reports.task_jobs import JobCounts
-from ..reports.task_stats import TaskReport, TaskStats
+from ..reports.jobs.states import DUE, Status
+from ..reports.statistics import task_jobs, task_stats
+from ..reports.statistics.activity import Period
+from ..reports.statistics.task_jobs import JobCounts
+from ..reports.statistics.task_stats import TaskReport, TaskStats
 from ..values.task_counts import TaskCounts
 from . import databases
 from .changelist import scanning

@@ -16,9 +16,10 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ..clock import Now
 from ..models import WorkerProcess
-from ..reports import figures, stats
+from ..reports import figures
 from ..reports.figures import Moment, counted
-from ..reports.stats import Holding
+from ..reports.statistics import stats
+from ..reports.statistics.stats import Holding
 from . import databases
 from .display import cells
 from .pages import BaseAdmin

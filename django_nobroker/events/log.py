@@ -22,7 +22,7 @@ from ..models import Job
 from ..outcomes import is_failure, lacks_delay
 from ..output.logs import about
 from ..output.texts import JobTexts, printable
-from ..reports.errors import LastError
+from ..reports.errors.last_error import LastError
 from ..reports.presence import Presence
 from ..sql import is_crowded
 from ..tasks.signals import active_handlers

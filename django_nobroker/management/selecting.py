@@ -12,7 +12,11 @@ from django.db.models import Max, Q
 
 from django_nobroker.models import Batch, Job, JobQuerySet
 from django_nobroker.models.membership import Among
-from django_nobroker.reports import batches, causes, search, selection, states, stats, task_jobs
+from django_nobroker.reports import batches
+from django_nobroker.reports.errors import causes
+from django_nobroker.reports.jobs import states
+from django_nobroker.reports.search import selection, text_search
+from django_nobroker.reports.statistics import stats, task_jobs
 
 from .base import Verb, cell, counted
 from .database import BAD_USAGE
@@ -65,12 +69,12 @@ def select(
 def _hints(alias: str, options: dict[str, Any], text: str | None) -> Iterator[str]:
     """Yield the spellings or the command that may find what the exact filters have not."""
     if (task := options["task"]) and task not in (known := task_jobs.known_names(alias)):
-        names = sorted(name for name in known if search.is_named(name, task))
+        names = sorted(name for name in known if text_search.is_named(name, task))
         advice = _spellings("task", names) or _search_command(options, task)
         yield f"No recent job has exactly the task {task!r}. Try {advice}."
     jobs = Job.objects.using(alias)
     if (subject := options["subject"]) and not jobs.filter(subject=subject).exists():
-        names = search.stored_subjects(alias, subject, MOST_SUGGESTED)
+        names = text_search.stored_subjects(alias, subject, MOST_SUGGESTED)
         other_ways = f"the form app.model:pk, or {_search_command(options, subject)}"
         advice = _spellings("subject", names) or other_ways
         yield f"No job has exactly the subject {subject!r}. Try {advice}."

@@ -15,8 +15,10 @@ from .. import sql
 from ..models import QueueControl, Schedule, State, TaskTotal, Total, WorkerProcess
 from ..sql import formats
 from ..values.task_counts import SUMS
-from . import health, schedules, stalls, stats
+from . import health, schedules
+from .health import stalls
 from .presence import Presence
+from .statistics import stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Count up to N waiting jobs per queue and priority, so that a scrape stays fast with a large

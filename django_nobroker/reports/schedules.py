@@ -13,8 +13,8 @@ from ..clock import Ahead, Now
 from ..conf import current
 from ..models import GONE_AFTER, UNFINISHED, Job, PeriodicSetting, QueueControl, Schedule
 from ..tasks.periodic import wanted
+from .jobs.states import CONDITIONS
 from .presence import Presence
-from .states import CONDITIONS
 
 # Seconds after which a slot that no worker has taken is late.
 LATE_AFTER = GONE_AFTER

@@ -268,7 +268,7 @@ class JobListTests(BatchTestCase):
                     page = self.client.get(url("job_changelist"), {name: value})
                     self.assertEqual(page.status_code, 302)
 
-    @mock.patch("django_nobroker.reports.search.MOST_FOUND", 3)
+    @mock.patch("django_nobroker.reports.search.text_search.MOST_FOUND", 3)
     @mock.patch("django_nobroker.admin.changelist.actions.MOST_IDS", 3)
     def test_actions_reach_every_match_of_a_search(self):
         self.queue.enqueue_many(range(7), subject="upload:1")

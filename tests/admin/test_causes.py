@@ -12,7 +12,7 @@ from django_nobroker import Queue, transitions
 from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Job
-from django_nobroker.reports import causes
+from django_nobroker.reports.errors import causes
 from django_nobroker.transitions import operate
 from tests.support.admin.actions import JOBS, LETTERS, Asking
 from tests.support.admin.actions import URL as GROUPS

@@ -12,7 +12,7 @@ from django.urls import get_urlconf, reverse, set_script_prefix
 from django_nobroker import Batch, Limit, Queue, views
 from django_nobroker.clock import Now
 from django_nobroker.models import Job, QueueControl, Schedule
-from django_nobroker.reports import causes
+from django_nobroker.reports.errors import causes
 from testproject.shop.models import Order
 from tests.support.admin.actions import AskingMixin
 from tests.support.admin.failures import add_letters

@@ -11,7 +11,7 @@ from django.urls import reverse
 
 from django_nobroker.admin import DeadLetterAdmin
 from django_nobroker.admin.changelist import exporting, scanning
-from django_nobroker.reports import summaries
+from django_nobroker.reports.jobs import summaries
 from tests.support.admin.users import staff
 from tests.support.failures import bury, wrapped
 

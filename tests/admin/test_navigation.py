@@ -14,7 +14,7 @@ from django_nobroker import Queue
 from django_nobroker.admin import DeadLetterAdmin, JobAdmin
 from django_nobroker.admin.display import cells
 from django_nobroker.models import DeadLetter, Job
-from django_nobroker.reports import counts
+from django_nobroker.reports.jobs import counts
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, PageTestCase
 from tests.support.failures import bury, wrapped
 

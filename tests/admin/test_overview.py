@@ -17,7 +17,8 @@ from django_nobroker.admin import JobAdmin, QueueControlAdmin, WorkerAdmin
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import Job, Minute, TaskTotal, WorkerProcess
-from django_nobroker.reports import backlogs, stats
+from django_nobroker.reports.health import backlogs
+from django_nobroker.reports.statistics import stats
 from django_nobroker.sql import formats
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.support.failures import bury, wrapped

@@ -13,7 +13,8 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Attempt, Job
-from django_nobroker.reports import search, summaries
+from django_nobroker.reports.jobs import summaries
+from django_nobroker.reports.search import text_search
 from django_nobroker.transitions.settle import INTERRUPTED
 from django_nobroker.values.failures import Failure
 from tests.support.admin.users import staff
@@ -76,7 +77,7 @@ class NameTests(SearchCase):
         self.assert_finds([old.pk], "47110000", "user:47110000", "auth.User:47110000")
         self.assert_finds([old.pk], "#47110000", "user 47110000", "User #47110000")
         self.assert_finds([], "7110000", "group:47110000")
-        with mock.patch.object(search, "MOST_FOUND", 1):
+        with mock.patch.object(text_search, "MOST_FOUND", 1):
             self.assertEqual(self.listed(LETTERS, q="47110000"), [old.pk])
 
     def test_subject_that_is_no_model_is_found_by_its_last_part(self):

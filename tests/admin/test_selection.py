@@ -13,7 +13,8 @@ from django_nobroker.admin import dead_letters
 from django_nobroker.admin.changelist import filters, groups, scanning
 from django_nobroker.clock import Ahead
 from django_nobroker.models import DeadLetter, Job
-from django_nobroker.reports import causes, summaries
+from django_nobroker.reports.errors import causes
+from django_nobroker.reports.jobs import summaries
 from django_nobroker.testing import run_due
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, RETRIES, PageTestCase
 from tests.support.failures import bury, wrapped

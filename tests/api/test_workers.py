@@ -12,7 +12,8 @@ from django_nobroker.api import workers
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import LeaseLost, RemoteError
 from django_nobroker.models import Ticket, Total, WorkerProcess
-from django_nobroker.reports import health, stats
+from django_nobroker.reports import health
+from django_nobroker.reports.statistics import stats
 from django_nobroker.sql import formats
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions

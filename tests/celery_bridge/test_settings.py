@@ -15,7 +15,7 @@ from kombu import Exchange, Queue
 from django_nobroker import Job
 from django_nobroker.celery import adapter, app, beat
 from django_nobroker.models import PeriodicSetting, Schedule, WorkerProcess
-from django_nobroker.reports import stats
+from django_nobroker.reports.statistics import stats
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import periodic

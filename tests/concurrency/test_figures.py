@@ -21,8 +21,8 @@ from django.test import override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Queue
-from django_nobroker.reports import activity, task_stats
 from django_nobroker.reports.figures import duration
+from django_nobroker.reports.statistics import activity, task_stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.admin.queues import text
 from tests.support.commands import as_json, command

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Queue, Reject, Snooze
 from django_nobroker.events import counters, task_counters
 from django_nobroker.models import TaskInterval, TaskTotal, Total, WorkerProcess
-from django_nobroker.reports import task_stats
+from django_nobroker.reports.statistics import task_stats
 from tests.support.commands import nobroker
 from tests.support.elsewhere import Elsewhere
 from tests.support.reports import count_attempts, scrape

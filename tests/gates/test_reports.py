@@ -10,8 +10,9 @@ from django.utils.html import escape
 
 from django_nobroker import Batch, Limit, Rate, Unique, transitions
 from django_nobroker.clock import Now
-from django_nobroker.reports import health, metrics, states
+from django_nobroker.reports import health, metrics
 from django_nobroker.reports.gates import Gate
+from django_nobroker.reports.jobs import states
 from tests.support.commands import command
 from tests.support.rows import alter
 

@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Queue, Snooze, policy
 from django_nobroker.log import JobFilter
 from django_nobroker.models import AttemptLog
-from django_nobroker.reports.logs import logs_of
+from django_nobroker.reports.jobs.logs import logs_of
 from django_nobroker.testing import run_due
 from tests.support.logs import logger, messages, ran, store_logs
 from tests.support.statements import counted

@@ -6,7 +6,7 @@ from unittest import mock
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-from django_nobroker.reports import causes
+from django_nobroker.reports.errors import causes
 from django_nobroker.transitions import operate
 from tests.admin.letters import dead, died_of, outage
 from tests.support.admin.failures import fail

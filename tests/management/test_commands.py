@@ -10,7 +10,7 @@ from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Format, WorkerProcess
-from django_nobroker.reports import stats
+from django_nobroker.reports.statistics import stats
 from tests.support.rows import HOUR
 from tests.support.work import Quiet, fresh, states
 

@@ -5,7 +5,7 @@ from unittest import mock
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-from django_nobroker.reports import search
+from django_nobroker.reports.search import text_search
 from tests.support.commands import VerbCase, as_json, dead, nobroker
 from tests.support.reports import count_attempts
 
@@ -45,11 +45,11 @@ class SearchTests(VerbCase):
         Queue().enqueue({}, subject="order:7")
         self.assertEqual(warnings_of("dlq", "--subject", "order:7"), "")
 
-    @mock.patch.object(search, "STEP", 2)
+    @mock.patch.object(text_search, "STEP", 2)
     def test_search_reads_on_until_the_limit_is_exceeded(self):
         jobs = Queue().enqueue_many(["pear"] * 6 + ["plum"] * 2)
         args = ("list", "--search", "pear", "--limit", "2")
-        with mock.patch.object(search, "read_masked", wraps=search.read_masked) as read:
+        with mock.patch.object(text_search, "read_masked", wraps=text_search.read_masked) as read:
             self.assertEqual([row["id"] for row in as_json(*args)], [jobs[5].pk, jobs[4].pk])
         self.assertEqual(read.call_count, 3)
         self.assertIn("There are more jobs", warnings_of(*args))

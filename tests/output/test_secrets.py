@@ -227,7 +227,7 @@ class LargePayloadTests(TestCase):
         self.assertEqual(self.messages(), [f"user 7 has no device {MASK}"] * 2)
 
     def test_list_beyond_its_budget_refers_to_the_job(self):
-        with mock.patch("django_nobroker.reports.summaries.BUDGET", 100_000):
+        with mock.patch("django_nobroker.reports.jobs.summaries.BUDGET", 100_000):
             self.assertEqual(
                 self.messages(), [f"user 7 has no device {MASK}", "(see the job's details)"]
             )

@@ -8,7 +8,7 @@ from django_nobroker import Batch, Job, Limit, Queue, Rate, Unique, send
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import AttemptLog, Ticket
 from django_nobroker.reports.gates import Gate
-from django_nobroker.reports.states import FILTERS
+from django_nobroker.reports.jobs.states import FILTERS
 from django_nobroker.transitions.gates import controls
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.values.chunks import chunked

@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta
 from django.test import SimpleTestCase, TestCase
 
 from django_nobroker.models import Minute
-from django_nobroker.reports import activity
-from django_nobroker.reports.activity import DAY, HOUR, Activity
+from django_nobroker.reports.statistics import activity
+from django_nobroker.reports.statistics.activity import DAY, HOUR, Activity
 from tests.support.reports import minute
 
 

@@ -16,7 +16,8 @@ from django.test import SimpleTestCase, TestCase
 from django_nobroker import QueueError, transitions
 from django_nobroker.models import Job
 from django_nobroker.models.membership import Among
-from django_nobroker.reports import causes, summaries
+from django_nobroker.reports.errors import causes
+from django_nobroker.reports.jobs import summaries
 from django_nobroker.values.failures import Failure
 from tests.admin.letters import dead, died_of
 

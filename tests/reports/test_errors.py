@@ -14,8 +14,9 @@ from django.test import TestCase
 
 from django_nobroker.models import Attempt, Job
 from django_nobroker.output.texts import JobTexts
-from django_nobroker.reports import causes, summaries
-from django_nobroker.reports.errors import LastError
+from django_nobroker.reports.errors import causes
+from django_nobroker.reports.errors.last_error import LastError
+from django_nobroker.reports.jobs import summaries
 from django_nobroker.values.failures import MAX_TRACEBACK
 from tests.support.failures import bury, call_api, in_task_group, wrapped
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 from django.test import SimpleTestCase
 
-from django_nobroker.reports.incidents import Step, failing_from, slow_from
+from django_nobroker.reports.health.incidents import Step, failing_from, slow_from
 from django_nobroker.values.task_counts import TaskCounts
 
 NOW = datetime(2026, 1, 31, 12, tzinfo=UTC)

@@ -11,7 +11,8 @@ from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, policy
 from django_nobroker.clock import Ahead, Now
-from django_nobroker.reports import health, stats
+from django_nobroker.reports import health
+from django_nobroker.reports.statistics import stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import HOUR, alter
 

@@ -7,8 +7,8 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import WorkerProcess
-from django_nobroker.reports import stats
-from django_nobroker.reports.stats import QueueWaitReason
+from django_nobroker.reports.statistics import stats
+from django_nobroker.reports.statistics.stats import QueueWaitReason
 from tests.support.reports import minute
 from tests.support.rows import alter
 

@@ -8,7 +8,7 @@ from django.test import TestCase
 
 from django_nobroker import Limit, Queue, schedule, tasks
 from django_nobroker.models import Schedule
-from django_nobroker.reports import readiness
+from django_nobroker.reports.health import readiness
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.support.rows import SELDOM, insert

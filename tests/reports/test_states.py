@@ -4,7 +4,7 @@ from django.contrib.auth.models import User
 from django.urls import reverse
 
 from django_nobroker.models import Job
-from django_nobroker.reports.states import CONDITIONS, STATUS_FILTERS
+from django_nobroker.reports.jobs.states import CONDITIONS, STATUS_FILTERS
 from tests.support.commands import VerbCase, as_json, dead, nobroker
 from tests.support.reports import COLUMNS, one_of_each
 

@@ -5,8 +5,8 @@ from django.test import TestCase, override_settings
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import GONE_AFTER, Job, WorkerProcess
-from django_nobroker.reports import reasons
-from django_nobroker.reports.reasons import Wait, WaitReason, obstacles
+from django_nobroker.reports.jobs import reasons
+from django_nobroker.reports.jobs.reasons import Wait, WaitReason, obstacles
 from tests.support.rows import alter, expire
 
 HANDLED = {"QUEUES": {"emails": {"HANDLER": "tests.support.work.print"}}}

@@ -4,7 +4,7 @@ import logging
 from unittest import mock
 
 from django_nobroker import Job, Queue, log
-from django_nobroker.reports.logs import logs_of
+from django_nobroker.reports.jobs.logs import logs_of
 from django_nobroker.testing import run_due
 
 logger = logging.getLogger("shop.logged")

@@ -10,7 +10,7 @@ from django.utils import translation
 from django_nobroker import Job, LeaseLost, Queue, QueueError, Reject, Retry, policy, transitions
 from django_nobroker.exceptions import Interrupted, StepError
 from django_nobroker.output.texts import JobTexts
-from django_nobroker.reports.facts import facts
+from django_nobroker.reports.jobs.facts import facts
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions, run_due
 from tests.support.hooks import clean_up, received

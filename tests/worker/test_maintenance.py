@@ -9,7 +9,7 @@ from django.test import TestCase
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import Minute, WorkerProcess
-from django_nobroker.reports.stats import is_gone
+from django_nobroker.reports.statistics.stats import is_gone
 from django_nobroker.worker import maintenance
 from django_nobroker.worker.connections.own import Unreachable
 from tests.support.rows import HOUR, alter, expire, seen_expired

@@ -31,9 +31,10 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 from ...exceptions import NobrokerError
 from ...models import Job, QueueControl
 from ...models.membership import Among
-from ...reports import causes, figures
+from ...reports import figures
+from ...reports.errors import causes
 from ...reports.figures import Moment, about, counted, number
-from ...reports.states import stored_as
+from ...reports.jobs.states import stored_as
 from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, TERMINATE, Operation
 from .filters import ROW
 

@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...models import Job
 from ...output.texts import JobTexts, printable
-from ...reports.errors import LastError, last_tracebacks
+from ...reports.errors.last_error import LastError, last_tracebacks
 from ...reports.figures import counted, number
 from ..pages import sees_secrets
 from .actions import answer_fields, coverage, listed

@@ -28,10 +28,13 @@ from ...models.conditions import InArray, InIds, PerRow
 from ...models.job import has_subject
 from ...models.membership import Among
 from ...models.tickets import BATCH_PREFIX
-from ...reports import batches, causes, search, states
-from ...reports.selection import failed_between, parse_time
-from ...reports.states import Match
-from ...reports.word_search import WordSearch
+from ...reports import batches
+from ...reports.errors import causes
+from ...reports.jobs import states
+from ...reports.jobs.states import Match
+from ...reports.search import text_search
+from ...reports.search.selection import failed_between, parse_time
+from ...reports.search.word_search import WordSearch
 from ...values.keys import whole_number_in
 from .. import databases
 from ..display.cells import breakable
@@ -394,7 +397,7 @@ class SearchedFrom(Since):
             if (time := local_time(end)) is None:
                 raise IncorrectLookupParameters
             searched = Q(finished_at__gte=time) & (Q(finished_at__gt=time) | searched)
-        if word := search.cleaned(request.GET.get(SEARCH_VAR, "")):
+        if word := text_search.cleaned(request.GET.get(SEARCH_VAR, "")):
             searched |= WordSearch(queryset.db, word).candidates
         return queryset.filter(searched)
 

@@ -30,12 +30,12 @@ from ...clock import Now
 from ...fields import UTCDateTimeField
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, Job
 from ...models.membership import Among
-from ...reports import causes
 from ...reports.access import may
+from ...reports.errors import causes
+from ...reports.errors.tracebacks import Frame
 from ...reports.figures import Moment, about, number
-from ...reports.states import Status
-from ...reports.summaries import read_masked
-from ...reports.tracebacks import Frame
+from ...reports.jobs.states import Status
+from ...reports.jobs.summaries import read_masked
 from ..detail import base
 from ..display import cells
 from ..display.charts import sparkline

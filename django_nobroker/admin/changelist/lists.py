@@ -28,12 +28,14 @@ from django.utils.translation import gettext_lazy as _
 from ...clock import monotonic
 from ...models import SETTLED, Job
 from ...models.membership import Among
-from ...reports import blocking, causes, search
 from ...reports.access import may
+from ...reports.errors import causes
 from ...reports.figures import Moment, number
-from ...reports.states import FAILING, Status
-from ...reports.summaries import summarized
-from ...reports.word_search import Shown, WordSearch
+from ...reports.jobs import blocking
+from ...reports.jobs.states import FAILING, Status
+from ...reports.jobs.summaries import summarized
+from ...reports.search import text_search
+from ...reports.search.word_search import Shown, WordSearch
 from ...values.keys import whole_number_in
 from ..detail import base
 from ..display import cells
@@ -355,7 +357,7 @@ class JobList(ChangeList):
 
     @property
     def _word(self) -> str:
-        return search.cleaned(self.query)
+        return text_search.cleaned(self.query)
 
     def _is_about_one_thing(self) -> bool:
         """Return whether a filter selects the jobs of one subject, batch or dependency."""
@@ -403,7 +405,7 @@ class JobList(ChangeList):
         ids = list(ends)[:most]
         if self.searches_attempts and len(ends) > most:
             # Also search the newest N jobs that have a failed attempt, which may be older.
-            failed = jobs.filter(search.has_attempt()).values_list("pk", flat=True)[:most]
+            failed = jobs.filter(text_search.has_attempt()).values_list("pk", flat=True)[:most]
             ids = list(dict.fromkeys([*ids, *failed]))
         read = wanted.read(
             ids,

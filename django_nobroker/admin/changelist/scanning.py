@@ -12,7 +12,7 @@ from django.db.models import Q
 from django.http import HttpRequest
 
 from ...models import SETTLED, JobQuerySet
-from ...reports.states import stored_as
+from ...reports.jobs.states import stored_as
 
 # Fetching this many scattered rows takes 0.1 s on MariaDB, and a third of that on PostgreSQL.
 LOOKED_THROUGH = 10_000

@@ -13,9 +13,9 @@ from django.utils.translation import ngettext
 
 from ...models import SETTLED, DeadLetter
 from ...reports.figures import number
-from ...reports.selection import is_empty_range
-from ...reports.states import AWAITING, FAILING, STATUS_FILTERS, Status
-from ...reports.word_search import MOST_CHARACTERS, MOST_WORDS
+from ...reports.jobs.states import AWAITING, FAILING, STATUS_FILTERS, Status
+from ...reports.search.selection import is_empty_range
+from ...reports.search.word_search import MOST_CHARACTERS, MOST_WORDS
 from . import scanning
 from .filters import (
     FAILED,

@@ -16,10 +16,10 @@ from django.utils.translation import gettext as _
 
 from ...exceptions import NobrokerError
 from ...models import Job, State
-from ...reports import steps
 from ...reports.access import may
 from ...reports.figures import counted
-from ...reports.states import status_of
+from ...reports.jobs import steps
+from ...reports.jobs.states import status_of
 from ..operations import (
     CANCEL,
     DISCARD,

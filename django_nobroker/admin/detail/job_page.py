@@ -21,17 +21,18 @@ from ... import log, transitions
 from ...exceptions import QueueError
 from ...models import UNFINISHED, Attempt
 from ...output.texts import JobTexts
-from ...reports import causes, gates
+from ...reports import gates
 from ...reports.access import may
-from ...reports.errors import LastError, last_tracebacks
-from ...reports.facts import facts
+from ...reports.errors import causes
+from ...reports.errors.last_error import LastError, last_tracebacks
+from ...reports.errors.tracebacks import without_worker_frames
 from ...reports.figures import moment
-from ...reports.graph import Graph
-from ...reports.logs import logs_of
-from ...reports.reasons import reasons, runs_long
-from ...reports.states import Status, matching, status_of
-from ...reports.summaries import MAX_FETCHED, crash_note
-from ...reports.tracebacks import without_worker_frames
+from ...reports.jobs.facts import facts
+from ...reports.jobs.graph import Graph
+from ...reports.jobs.logs import logs_of
+from ...reports.jobs.reasons import reasons, runs_long
+from ...reports.jobs.states import Status, matching, status_of
+from ...reports.jobs.summaries import MAX_FETCHED, crash_note
 from ...transitions import termination
 from ...values.failures import MAX_TRACEBACK
 from ...values.keys import whole_number_in

@@ -25,9 +25,9 @@ from ...exceptions import QueueError, SerializationError
 from ...models import Job
 from ...output.texts import JobTexts, pretty_json
 from ...policies import checked_limit
-from ...reports import steps
 from ...reports.access import may
 from ...reports.figures import duration
+from ...reports.jobs import steps
 from ...tasks.calls import ignored_keys
 from ...values import masks, metadata, payloads
 from .. import journal

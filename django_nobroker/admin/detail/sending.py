@@ -15,8 +15,8 @@ from django.utils.translation import gettext_lazy as _
 from ...exceptions import QueueError, SerializationError
 from ...models import KEY_LENGTH, Job, Step
 from ...output.texts import JobTexts
-from ...reports import steps
 from ...reports.access import may
+from ...reports.jobs import steps
 from ...transitions import messages
 from ...values import payloads
 from .. import journal

@@ -18,8 +18,8 @@ from ...fields import RawTextField
 from ...models import Attempt, Job, State
 from ...output.texts import JobTexts, printable
 from ...reports.figures import Moment, duration, moment
-from ...reports.logs import Log
-from ...reports.states import Status, status_of
+from ...reports.jobs.logs import Log
+from ...reports.jobs.states import Status, status_of
 from .excerpts import SHOWN, Excerpt, excerpt
 
 ATTEMPTS = 10

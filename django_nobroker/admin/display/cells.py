@@ -13,8 +13,8 @@ from django.utils.translation import gettext as _
 
 from ... import conf
 from ...reports.figures import Moment
-from ...reports.states import Status
-from ...reports.summaries import crash_note
+from ...reports.jobs.states import Status
+from ...reports.jobs.summaries import crash_note
 
 MAY_BREAK = SafeString("<wbr>")
 _BETWEEN_WORDS = re.compile(r"(?<=[._:])(?=[^._:\d])")

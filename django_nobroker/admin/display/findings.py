@@ -18,11 +18,11 @@ from django.utils.translation import ngettext
 
 from ...models import Attempt, TaskTotal
 from ...models.membership import Among
-from ...reports import backlogs, incidents
 from ...reports.figures import HOUR, clock, duration, number, percent, rate
-from ...reports.incidents import Incident
-from ...reports.states import DUE
-from ...reports.stats import QueueOverview
+from ...reports.health import backlogs, incidents
+from ...reports.health.incidents import Incident
+from ...reports.jobs.states import DUE
+from ...reports.statistics.stats import QueueOverview
 from .. import databases
 from ..tasks import hidden_tasks, job_filters
 from . import cells

@@ -19,7 +19,7 @@ from django.utils.translation import gettext as _
 
 from ...models import Ticket
 from ...reports import batches, figures
-from ...reports.graph import UP, BatchNode, Graph, JobNode, Node, Rest
+from ...reports.jobs.graph import UP, BatchNode, Graph, JobNode, Node, Rest
 from ..pages import BaseAdmin
 from . import cells
 

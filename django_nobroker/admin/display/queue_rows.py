@@ -12,9 +12,9 @@ from django.utils.translation import gettext as _
 
 from ...models import QueueControl
 from ...reports import figures
-from ...reports.activity import Activity
-from ...reports.states import DELAYED, DUE, Status
-from ...reports.stats import QueueOverview, QueueWaitReason
+from ...reports.jobs.states import DELAYED, DUE, Status
+from ...reports.statistics.activity import Activity
+from ...reports.statistics.stats import QueueOverview, QueueWaitReason
 from . import charts
 from .charts import Chart, Series
 

@@ -9,7 +9,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from django_nobroker import tasks
 from django_nobroker.management.database import BAD_USAGE, add_database, require_database
-from django_nobroker.reports import readiness
+from django_nobroker.reports.health import readiness
 from django_nobroker.tasks.databases import job_databases
 
 FOUND = 1

@@ -15,9 +15,9 @@ from django_nobroker.management.base import name_other_databases
 from django_nobroker.management.database import add_database, require_database
 from django_nobroker.management.tables import layout
 from django_nobroker.models import SETTLED, QueueControl
-from django_nobroker.reports import stats
-from django_nobroker.reports.states import DUE, Status, counts_by_queue
-from django_nobroker.reports.stats import QueueWaitReason
+from django_nobroker.reports.jobs.states import DUE, Status, counts_by_queue
+from django_nobroker.reports.statistics import stats
+from django_nobroker.reports.statistics.stats import QueueWaitReason
 
 HEADER = ("queue", *Status.values, "total", "waiting", "notes")
 

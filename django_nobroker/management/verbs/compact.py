@@ -8,7 +8,7 @@ from typing import Any
 from django_nobroker import transitions
 from django_nobroker.management.base import Verb
 from django_nobroker.management.selecting import add_yes, ended_by_now, warn_of_unknown
-from django_nobroker.reports import selection
+from django_nobroker.reports.search import selection
 
 
 class Command(Verb):

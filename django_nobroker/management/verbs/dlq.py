@@ -19,7 +19,8 @@ from django_nobroker.management.selecting import (
     warn_of_unknown,
 )
 from django_nobroker.models import State
-from django_nobroker.reports import causes, dead, selection
+from django_nobroker.reports.errors import causes, dead
+from django_nobroker.reports.search import selection
 from django_nobroker.values.arguments import seconds_of
 
 HEADER = ("id", "queue", "task", "attempts", "finished at", "key", "error")

@@ -28,7 +28,7 @@ from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.output.texts import JobTexts
-from django_nobroker.reports import stats
+from django_nobroker.reports.statistics import stats
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.calls import check_arguments, signature_of
 from django_nobroker.values import payloads

@@ -9,8 +9,8 @@ from typing import Any
 
 from django_nobroker.management.base import Verb, cell, plain
 from django_nobroker.management.selecting import add_limit, warn_of_unknown
-from django_nobroker.reports import history
-from django_nobroker.reports.history import HistoryEntry
+from django_nobroker.reports.jobs import history
+from django_nobroker.reports.jobs.history import HistoryEntry
 from django_nobroker.values.failures import in_a_line
 
 # With --follow: seconds between polls, and events fetched per poll.

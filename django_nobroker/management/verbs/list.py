@@ -14,8 +14,8 @@ from django_nobroker.management.selecting import (
     warn_of_unknown,
 )
 from django_nobroker.models import SETTLED
-from django_nobroker.reports import search
-from django_nobroker.reports.selection import check_search, has_more, listed
+from django_nobroker.reports.search import text_search
+from django_nobroker.reports.search.selection import check_search, has_more, listed
 
 HEADER = ("id", "state", "queue", "task", "arguments", "attempts", "created at", "key", "error")
 
@@ -49,9 +49,9 @@ class Command(Verb):
         if (since or before) and state not in (None, *SETTLED):
             self.warn(f"--since and --before compare the finish time, which no {state} job has.")
         if options["search"] is not None:
-            check_search(word := search.cleaned(options["search"]))
+            check_search(word := text_search.cleaned(options["search"]))
             with self.progress(jobs.count()) as show:
-                jobs = search.first_matches(jobs, word, options["limit"] + 1, show)
+                jobs = text_search.first_matches(jobs, word, options["limit"] + 1, show)
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
         if has_more(jobs, options["limit"]):
             self.warn_of_more("jobs")

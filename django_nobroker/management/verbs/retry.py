@@ -18,7 +18,7 @@ from django_nobroker.management.selecting import (
     whole_batch,
 )
 from django_nobroker.models import NOT_DUE, JobQuerySet, State
-from django_nobroker.reports.states import Status
+from django_nobroker.reports.jobs.states import Status
 from django_nobroker.transitions import batches
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)

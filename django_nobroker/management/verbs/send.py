@@ -11,7 +11,8 @@ from django_nobroker.calls.messages import checked_name
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.management.base import NOT_DONE, Verb
 from django_nobroker.models import Job
-from django_nobroker.reports import selection, steps
+from django_nobroker.reports.jobs import steps
+from django_nobroker.reports.search import selection
 from django_nobroker.transitions import messages
 from django_nobroker.values import payloads
 from django_nobroker.values.failures import in_a_line

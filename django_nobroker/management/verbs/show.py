@@ -12,12 +12,13 @@ from django_nobroker.clock import Now
 from django_nobroker.management.base import Verb, cell, counted, plain
 from django_nobroker.models import Job
 from django_nobroker.output.texts import JobTexts
-from django_nobroker.reports import history, reasons, selection
-from django_nobroker.reports.facts import Fact, facts
-from django_nobroker.reports.logs import logs_of
-from django_nobroker.reports.reasons import Wait, WaitReason
-from django_nobroker.reports.states import status_of
-from django_nobroker.reports.summaries import crash_note
+from django_nobroker.reports.jobs import history, reasons
+from django_nobroker.reports.jobs.facts import Fact, facts
+from django_nobroker.reports.jobs.logs import logs_of
+from django_nobroker.reports.jobs.reasons import Wait, WaitReason
+from django_nobroker.reports.jobs.states import status_of
+from django_nobroker.reports.jobs.summaries import crash_note
+from django_nobroker.reports.search import selection
 from django_nobroker.values.failures import in_a_line
 
 # Characters of a payload, result or error that are shown; --json has all.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_nobroker.management.base import Verb
-from django_nobroker.reports import stats
+from django_nobroker.reports.statistics import stats
 
 HEADER = ("worker", "name", "state", "queues", "jobs", "concurrency", "started at", "heartbeat")
 

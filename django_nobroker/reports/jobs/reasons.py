@@ -14,13 +14,14 @@ from django.db.models import F
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from .. import conf, sql, tasks
-from ..models import Job, QueueControl, State, WorkerProcess
-from ..output.texts import JobTexts
-from ..values.crashes import REPEATED_LOSSES, needs_own_turn
-from . import figures, gates, steps
-from .figures import Moment
-from .presence import Presence
+from ... import conf, sql, tasks
+from ...models import Job, QueueControl, State, WorkerProcess
+from ...output.texts import JobTexts
+from ...values.crashes import REPEATED_LOSSES, needs_own_turn
+from .. import figures, gates
+from ..figures import Moment
+from ..presence import Presence
+from . import steps
 
 # Up to this many jobs ahead of one are counted.
 MOST_AHEAD = 1000

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from ..models import SETTLED, Attempt, Job, State
-from .selection import select
+from ...models import SETTLED, Attempt, Job, State
+from ..search.selection import select
 
 # Read only the latest N failed attempts of a job.
 MOST_ATTEMPTS = 50

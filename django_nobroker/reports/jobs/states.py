@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 from django.db.models import Count, Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Now
-from ..indexes import WrittenOut
-from ..models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
-from ..models.conditions import InIds
-from ..sql.counting import BLOCKED_RANGE, DELAYED_RANGES
+from ...clock import Now
+from ...indexes import WrittenOut
+from ...models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
+from ...models.conditions import InIds
+from ...sql.counting import BLOCKED_RANGE, DELAYED_RANGES
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 from django.db import connections
 from django.db.models import Case, Value, When
 
-from .. import sql
-from ..clock import Now
-from ..models import Attempt, Job, JobQuerySet, State
-from ..models.membership import Among
-from ..sql.counting import BLOCKED_RANGE, DELAYED_RANGES
+from ... import sql
+from ...clock import Now
+from ...models import Attempt, Job, JobQuerySet, State
+from ...models.membership import Among
+from ...sql.counting import BLOCKED_RANGE, DELAYED_RANGES
 from .states import HAS_FAILED, Status, stored_as
 
 MOST = 1000

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import dropwhile
 
-from . import stats
-from .stats import RECENT_MINUTES, QueueOverview, QueueWaitReason
+from ..statistics import stats
+from ..statistics.stats import RECENT_MINUTES, QueueOverview, QueueWaitReason
 
 # A backlog is at least N jobs and a minute of work, or a due job that has waited for N seconds.
 LEAST_JOBS = 100

@@ -12,12 +12,12 @@ from django.db import connections
 from django.db.models import Exists, OuterRef, Q, Subquery
 from django.utils.translation import gettext as _
 
-from .. import sql
-from ..clock import Now
-from ..models import Job, KeyControl, Ticket
-from ..models.tickets import QUEUE_PREFIX, TURN_PREFIX
-from ..output.texts import JobTexts
-from .gates import Gate
+from ... import sql
+from ...clock import Now
+from ...models import Job, KeyControl, Ticket
+from ...models.tickets import QUEUE_PREFIX, TURN_PREFIX
+from ...output.texts import JobTexts
+from ..gates import Gate
 
 
 class Blocker(NamedTuple):

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from django.utils import timezone
 
-from ..models import TaskInterval, TaskTotal
-from ..values.task_counts import COLUMNS, TaskCounts
+from ...models import TaskInterval, TaskTotal
+from ...values.task_counts import COLUMNS, TaskCounts
 from .activity import Period
 
 HOUR = Period(60, 1)

@@ -17,12 +17,12 @@ from django.db.models import Count, F, OuterRef, Q, Subquery, Value
 from django.db.models.functions import Lower
 from django.db.models.lookups import Contains, EndsWith, Exact, IsNull
 
-from .. import conf, sql
-from ..models import Attempt, Job, JobQuerySet
-from ..models.membership import Among
-from ..values.keys import KEY_LENGTH, UNSTORABLE, whole_number_in
-from .errors import LastError
-from .summaries import attempt_errors, read_masked
+from ... import conf, sql
+from ...models import Attempt, Job, JobQuerySet
+from ...models.membership import Among
+from ...values.keys import KEY_LENGTH, UNSTORABLE, whole_number_in
+from ..errors.last_error import LastError
+from ..jobs.summaries import attempt_errors, read_masked
 
 # Up to N matches by subject, or by stored text, are selected by their IDs.
 MOST_FOUND = 1000

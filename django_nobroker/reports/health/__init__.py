@@ -15,15 +15,17 @@ from django.utils.connection import ConnectionDoesNotExist
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from .. import conf, sql
-from ..clock import Now
-from ..exceptions import DatabaseNotReady
-from ..integrations import adapters
-from ..models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
-from ..sql import formats
-from ..tasks.databases import job_databases
-from . import figures, gates, hangs, schedules, stalls, stats
-from .presence import Presence
+from ... import conf, sql
+from ...clock import Now
+from ...exceptions import DatabaseNotReady
+from ...integrations import adapters
+from ...models import FORMAT_VERSION, QueueControl, Schedule, WorkerProcess
+from ...sql import formats
+from ...tasks.databases import job_databases
+from .. import figures, gates, schedules
+from ..presence import Presence
+from ..statistics import stats
+from . import hangs, stalls
 
 # A message names at most this many queues.
 MOST_NAMED = 10

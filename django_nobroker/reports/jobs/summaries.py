@@ -16,14 +16,14 @@ from django.db.models.functions import Substr
 from django.db.models.lookups import LessThanOrEqual
 from django.utils.translation import gettext as _
 
-from .. import sql
-from ..clock import Now, monotonic
-from ..fields import RawTextField
-from ..models import Job
-from ..models.membership import Among
-from ..output.texts import JobTexts
-from ..values import payloads
-from .errors import LastError, attempt_failures, last_tracebacks
+from ... import sql
+from ...clock import Now, monotonic
+from ...fields import RawTextField
+from ...models import Job
+from ...models.membership import Among
+from ...output.texts import JobTexts
+from ...values import payloads
+from ..errors.last_error import LastError, attempt_failures, last_tracebacks
 from .states import Status, status_of
 from .steps import AWAITED
 

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 from django.db.models import Case, Count, Min, Q, Value, When
 
-from .. import tasks
-from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask
-from ..integrations import adapters
-from ..models import UNFINISHED, Job, JobQuerySet, Schedule, Ticket
-from ..policies import policy_of
-from ..tasks import calls, typed
-from ..tasks.periodic import wanted
-from ..transitions.gates.keys import gate_name
+from ... import tasks
+from ...exceptions import NotATask, QueueError, SerializationError, UnknownTask
+from ...integrations import adapters
+from ...models import UNFINISHED, Job, JobQuerySet, Schedule, Ticket
+from ...policies import policy_of
+from ...tasks import calls, typed
+from ...tasks.periodic import wanted
+from ...transitions.gates.keys import gate_name
 
 if TYPE_CHECKING:
-    from ..tasks.framework import Task
+    from ...tasks.framework import Task
 
 CHUNK = 1000
 

@@ -12,15 +12,16 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from .. import conf
-from ..models import Job, State, Ticket
-from ..output.texts import JobTexts, pretty_json
-from ..policies import ON_DEAD
-from ..tasks import forwarding
-from ..transitions.on_dead import DEAD_JOB
-from ..values.arguments import CENTURY
-from . import gates, steps
-from .figures import duration
+from ... import conf
+from ...models import Job, State, Ticket
+from ...output.texts import JobTexts, pretty_json
+from ...policies import ON_DEAD
+from ...tasks import forwarding
+from ...transitions.on_dead import DEAD_JOB
+from ...values.arguments import CENTURY
+from .. import gates
+from ..figures import duration
+from . import steps
 
 
 @dataclass(frozen=True, slots=True)

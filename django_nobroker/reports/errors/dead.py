@@ -7,10 +7,10 @@ from typing import Any
 
 from django.db.models import Count, Max, Min
 
-from ..models import JobQuerySet
+from ...models import JobQuerySet
+from ..jobs.summaries import crash_note, summarized
 from . import causes
 from .causes import GROUP
-from .summaries import crash_note, summarized
 
 
 def by_error(letters: JobQuerySet) -> Iterable[dict[str, Any]]:

@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 from django.db.models import Value
 
-from ..exceptions import QueueError
-from ..models import Job, JobQuerySet
-from .errors import LastError
-from .summaries import read_masked
+from ...exceptions import QueueError
+from ...models import Job, JobQuerySet
+from ..jobs.summaries import read_masked
+from .last_error import LastError
 
 GROUP = ("queue", "task", "error_class")
 # Masking takes about 0.3 ms per job, so a web request reads up to N messages.

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import NamedTuple
 
-from ..values.failures import CUT, MAX_LINE, MAX_TRACEBACK
+from ...values.failures import CUT, MAX_LINE, MAX_TRACEBACK
 
 # Workers store groups that are nested up to five deep.
 MAX_DEPTH = 6

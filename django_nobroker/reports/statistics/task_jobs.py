@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from django.db.models import Count, Q, Value
 
-from .. import conf
-from ..models import Job, JobQuerySet, State, TaskTotal
-from .selection import select
-from .states import CONDITIONS, Status, stored_as
+from ... import conf
+from ...models import Job, JobQuerySet, State, TaskTotal
+from ..jobs.states import CONDITIONS, Status, stored_as
+from ..search.selection import select
 
 # The statuses that are counted, by their stored state.
 COUNTED = {

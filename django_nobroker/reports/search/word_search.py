@@ -15,12 +15,12 @@ from typing import Any
 
 from django.db.models import Q
 
-from ..models import Job, JobQuerySet
-from ..models.membership import Among
-from ..values.keys import whole_number_in
-from . import search
-from .errors import LastError
-from .summaries import read_masked
+from ...models import Job, JobQuerySet
+from ...models.membership import Among
+from ...values.keys import whole_number_in
+from ..errors.last_error import LastError
+from ..jobs.summaries import read_masked
+from . import text_search
 
 # A text with more words is searched only as a whole, and one with more characters not at all.
 MOST_WORDS = 10
@@ -74,7 +74,7 @@ class WordSearch:
     @cached_property
     def _named(self) -> dict[str, Q]:
         terms = (self.text, *self.words)
-        return {term: search.named(self.alias, term, with_id=False) for term in terms}
+        return {term: text_search.named(self.alias, term, with_id=False) for term in terms}
 
     @property
     def candidates(self) -> Q:
@@ -91,7 +91,7 @@ class WordSearch:
 
         def shown(job: Any, error: LastError) -> set[str]:
             # No term contains NUL, so none matches across two texts.
-            texts = "\0".join(search.shown_texts(job, error))
+            texts = "\0".join(text_search.shown_texts(job, error))
             return {term for term, folded in terms.items() if folded in texts}
 
         options["with_secrets"] = self.with_secrets
@@ -102,13 +102,13 @@ class WordSearch:
 
         def matches(term: str) -> Q:
             is_shown = Q(Among(pk for pk, terms in shown.items() if terms and term in terms))
-            is_stored = search.has_stored_text(
+            is_stored = text_search.has_stored_text(
                 term, with_secrets=self.with_secrets, with_attempts=with_attempts
             )
             return is_shown | self._named[term] | is_stored
 
         each = (matches(word) | self._is_about_model(word) for word in self.words)
-        return search.scan(jobs, matches(self.text) | reduce(and_, each, Q()))
+        return text_search.scan(jobs, matches(self.text) | reduce(and_, each, Q()))
 
     def by_index(self, jobs: JobQuerySet, *, with_attempts: bool, until: float) -> Q:
         """Return the condition for the `candidates` among these jobs that match."""
@@ -117,8 +117,10 @@ class WordSearch:
         found = self._named[self.text]
         # Sorted here, so that the planner doesn't walk the primary key.
         named = jobs.filter(self.candidates).order_by().values_list("pk", flat=True)
-        if ids := sorted(named[: search.MOST_MATCHES], reverse=True):
-            shown = self.read(ids[: search.MOST_FOUND], with_attempts=with_attempts, until=until)
+        if ids := sorted(named[: text_search.MOST_MATCHES], reverse=True):
+            shown = self.read(
+                ids[: text_search.MOST_FOUND], with_attempts=with_attempts, until=until
+            )
             found |= self.by_text(self._jobs(ids), shown, with_attempts=with_attempts)
         return found
 
@@ -143,7 +145,7 @@ class WordSearch:
         found = [
             " ".join([*quoted[:at], name, *quoted[at + 1 :]])
             for at, word in enumerate(words)
-            if len(word) > 2 and not any(search.is_named(name, word) for name in names)
+            if len(word) > 2 and not any(text_search.is_named(name, word) for name in names)
             for name in names
             if word.lower() in name.lower()
         ]
@@ -153,7 +155,7 @@ class WordSearch:
 
     def _is_about_model(self, word: str) -> Q:
         """Match "order" in "send_invoice order 4711"."""
-        labels = search.model_labels(word) if len(self.words) > 1 else []
+        labels = text_search.model_labels(word) if len(self.words) > 1 else []
         return reduce(or_, (Q(subject__startswith=f"{label}:") for label in labels), Q())
 
     def _jobs(self, ids: Iterable[int]) -> JobQuerySet:

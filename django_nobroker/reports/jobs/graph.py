@@ -15,13 +15,13 @@ from typing import Any
 from django.db import connections
 from django.db.models import Count
 
-from .. import sql
-from ..clock import Now
-from ..models import Job, Ticket
-from ..models.batches import count_members
-from ..models.tickets import BATCH_PREFIX
-from . import batches
-from .gates import tickets_of
+from ... import sql
+from ...clock import Now
+from ...models import Job, Ticket
+from ...models.batches import count_members
+from ...models.tickets import BATCH_PREFIX
+from .. import batches
+from ..gates import tickets_of
 from .states import Status, status_of
 
 Kind = Ticket.Kind

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
-from ..clock import Ahead, Now
-from ..models import Minute
+from ...clock import Ahead, Now
+from ...models import Minute
 
 MINUTE = timedelta(minutes=1)
 _SUMS = ("done", "failed", "dead", "wait_seconds", "run_seconds")

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 
-from ..models import AttemptLog, Job
-from ..output.texts import JobTexts
-from ..sql.optional_tables import optional_table
-from ..values import log_lines
+from ...models import AttemptLog, Job
+from ...output.texts import JobTexts
+from ...sql.optional_tables import optional_table
+from ...values import log_lines
 
 
 class LogLine(NamedTuple):

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from ..models import TaskTotal
-from ..values.task_counts import TaskCounts
-from . import task_stats
-from .activity import Period
-from .stats import QueueOverview
+from ...models import TaskTotal
+from ...values.task_counts import TaskCounts
+from ..statistics import task_stats
+from ..statistics.activity import Period
+from ..statistics.stats import QueueOverview
 
 # A task fails if it has at least N more failures than the tolerated share of its attempts.
 TOLERATED = 0.1

@@ -13,11 +13,11 @@ from functools import cached_property
 from django.db.models import Max
 from django.db.models.functions import Left
 
-from ..fields import RawTextField
-from ..models import Attempt
-from ..models.membership import Among
-from ..output.texts import JobTexts
-from ..values.failures import CUT, MAX_MESSAGE, MAX_TRACEBACK, Failure
+from ...fields import RawTextField
+from ...models import Attempt
+from ...models.membership import Among
+from ...output.texts import JobTexts
+from ...values.failures import CUT, MAX_MESSAGE, MAX_TRACEBACK, Failure
 from . import tracebacks
 from .tracebacks import Frame, Raised
 

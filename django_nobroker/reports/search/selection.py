@@ -13,18 +13,18 @@ from django.db.models import Q
 from django.db.models.functions import Lower
 from django.utils import timezone
 
-from .. import sql, tasks
-from ..conf import checked_queue_name
-from ..exceptions import JobNotFound, QueueError
-from ..models import SETTLED, Attempt, Batch, BatchRecord, Job, JobQuerySet
-from ..models.batches import is_batch_id
-from ..models.conditions import InIds
-from ..models.membership import Among
-from ..transitions.settle import INTERRUPTED
-from ..values.keys import checked_key, whole_number_in
-from .search import with_shown_text
-from .states import Match, matching, stored_as
-from .summaries import crash_note, summarized
+from ... import sql, tasks
+from ...conf import checked_queue_name
+from ...exceptions import JobNotFound, QueueError
+from ...models import SETTLED, Attempt, Batch, BatchRecord, Job, JobQuerySet
+from ...models.batches import is_batch_id
+from ...models.conditions import InIds
+from ...models.membership import Among
+from ...transitions.settle import INTERRUPTED
+from ...values.keys import checked_key, whole_number_in
+from ..jobs.states import Match, matching, stored_as
+from ..jobs.summaries import crash_note, summarized
+from .text_search import with_shown_text
 
 # The columns in a list's JSON output.
 LISTED = (

@@ -16,16 +16,16 @@ from typing import Any, NamedTuple
 from django.db import connections
 from django.db.models import Max, Min
 
-from .. import sql
-from ..clock import Ahead, Now
-from ..conf import current
-from ..indexes import WrittenOut
-from ..models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
-from ..models.job import job_subquery
-from ..transitions.moves import EXPIRED
-from .activity import Activity, total
-from .presence import Presence
-from .stats import Waiting
+from ... import sql
+from ...clock import Ahead, Now
+from ...conf import current
+from ...indexes import WrittenOut
+from ...models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
+from ...models.job import job_subquery
+from ...transitions.moves import EXPIRED
+from ..presence import Presence
+from ..statistics.activity import Activity, total
+from ..statistics.stats import Waiting
 
 # Finished jobs and failed attempts have no index by queue, so only the latest N are searched.
 RECENT_ROWS = 5000

@@ -12,17 +12,17 @@ from typing import Any, NamedTuple
 
 from django.db.models import Max, Q
 
-from .. import tasks
-from ..clock import Now
-from ..conf import current
-from ..exceptions import NobrokerError
-from ..indexes import WrittenOut
-from ..integrations import adapters
-from ..models import Job, QueueControl, State, Ticket
-from ..models.conditions import HasWaiter
-from ..models.membership import Among
-from ..policies import policy_of
-from .presence import Presence
+from ... import tasks
+from ...clock import Now
+from ...conf import current
+from ...exceptions import NobrokerError
+from ...indexes import WrittenOut
+from ...integrations import adapters
+from ...models import Job, QueueControl, State, Ticket
+from ...models.conditions import HasWaiter
+from ...models.membership import Among
+from ...policies import policy_of
+from ..presence import Presence
 from .stalls import SIGNS_OF_LIFE
 
 # Up to this many gates are checked, and up to this many holders and waiters of each.

@@ -17,16 +17,16 @@ from django.db import connections
 from django.db.models import Count, Max, Min, TextChoices
 from django.utils.translation import gettext_lazy as _
 
-from .. import sql
-from ..clock import Now
-from ..conf import current
-from ..indexes import WrittenOut
-from ..integrations import adapters
-from ..models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
-from ..values.arguments import QUEUE_NAME
+from ... import sql
+from ...clock import Now
+from ...conf import current
+from ...indexes import WrittenOut
+from ...integrations import adapters
+from ...models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
+from ...values.arguments import QUEUE_NAME
+from ..presence import Presence
 from . import activity
 from .activity import Activity
-from .presence import Presence
 
 # Up to this many waiting jobs are counted in each lane.
 MOST = 100_000

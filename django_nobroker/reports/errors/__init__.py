@@ -1,0 +1,1 @@
+"""Reads stored errors, and groups them by cause."""

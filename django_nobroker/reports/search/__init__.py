@@ -1,0 +1,1 @@
+"""Finds jobs by their ID, by filters or by text."""

@@ -1,0 +1,1 @@
+"""Counts, rates and run times of queues and tasks."""
