@@ -80,9 +80,6 @@ class Waiter(Protocol):
     def holds_scarce(self) -> bool:
         """Return whether its job already has a connection that others may be waiting for."""
 
-    def bypass_key(self) -> str | None:
-        """Return the name of its job's handler, or None if the job must always wait."""
-
     def pause(self, seconds: float) -> bool:
         """Sleep, and return whether it may go on waiting."""
 
@@ -104,10 +101,6 @@ class Shortage:
         # wait anew for each of its pending signals.
         self._stalled_since = -math.inf
         self._has_given_up = False
-        # Whether a worker of this process claims its jobs from this database.
-        self._stores_jobs = False
-        # Handlers that have let a refusal through. One that catches it might drop its work.
-        self._bypass_keys: set[str] = set()
 
     @property
     def is_active(self) -> bool:
@@ -130,11 +123,6 @@ class Shortage:
         has_waited = monotonic() - self._stalled_since >= LONGEST_WAIT
         return self._has_given_up and has_waited and self.was_refused
 
-    @property
-    def is_bypassed(self) -> bool:
-        """Whether jobs should leave their slots to those that don't need this database."""
-        return self.is_exhausted and not any(one._stores_jobs for one in shortages_like(self.alias))
-
     def note_refusal(self, error: BaseException) -> None:
         """Begin or prolong the shortage."""
         before, self._refused_at = self._refused_at, monotonic()
@@ -148,10 +136,6 @@ class Shortage:
                 self.alias,
                 one_line(error),
             )
-
-    def allow_bypass(self, key: str) -> None:
-        """Let the jobs of a handler fail without waiting while `is_bypassed`."""
-        self._bypass_keys.add(key)
 
     def note_refused_worker(self, identity: str) -> None:
         """Begin or prolong the shortage because another process was refused."""
@@ -172,7 +156,6 @@ class Shortage:
 
     def note_worker_connected(self) -> None:
         """Let jobs connect again."""
-        self._stores_jobs = True
         self._worker_first_until, self._worker_lost_at = -math.inf, math.inf
 
     def give_way_if_needed(self) -> bool:
@@ -246,8 +229,6 @@ class Shortage:
         return True
 
     def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
-        if self.is_bypassed and waiter.bypass_key() in self._bypass_keys:
-            return False
         if self.is_starved and (waiter.is_stopping() or waiter.holds_scarce()):
             return False
         return monotonic() < max(arrived, self._stalled_since) + LONGEST_WAIT

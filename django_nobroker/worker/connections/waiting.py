@@ -97,9 +97,6 @@ class ThreadWaiter:
             return False
         return bool(self._thread.scarce() or self._scoped.runner_connections.scarce())
 
-    def bypass_key(self) -> str | None:
-        return None if self._scoped is None else self._scoped.bypass_key
-
     def pause(self, seconds: float) -> bool:
         if (scoped := self._scoped) is None:
             time.sleep(seconds)

@@ -34,7 +34,6 @@ class RunnerMixin:
 
     def claimed(self, handler, payload="{}", deadline=float("inf")):
         job = Job(id=next(self.numbers), queue="a", task="", payload_text=payload)
-        job.max_attempts, job.snoozes, job.backend = 3, 0, ""
         one = ClaimedJob(job, Handler.of(handler), QueueOptions(), deadline=deadline)
         self.claimed_jobs.add([one])
         return one
