@@ -6,7 +6,7 @@ from unittest import mock
 from django.db import connections
 from django.test import TransactionTestCase
 
-from django_nobroker.worker.connections import managed
+from django_nobroker.worker.connections import managed, registry
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
 from tests.support.roles import forget_shortages
@@ -18,7 +18,7 @@ class IdleCloserTests(TransactionTestCase):
         self.enterContext(forget_shortages())
         self.enterContext(added_database(type(self)))
         self.enterContext(mock.patch.object(managed, "monotonic", lambda: self.now))
-        self.enterContext(mock.patch.object(managed, "_threads", type(managed._threads)()))
+        self.enterContext(mock.patch.object(registry, "threads", type(registry.threads)()))
 
     def run_job(self, *aliases, runs_jobs=True):
         """Connect on a new thread; return a function that makes that thread busy again."""
