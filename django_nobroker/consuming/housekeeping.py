@@ -15,8 +15,8 @@ from ..clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
 from ..models import HEARTBEAT_EVERY, AttemptLog, Step, WorkerProcess
 from ..sql.optional_tables import optional_table
-from ..transitions import logs
-from ..transitions.sweep import FULL_SEARCH_EVERY, PruneWindow
+from ..transitions import retention
+from ..transitions.retention import FULL_SEARCH_EVERY, PruneWindow
 
 # Seconds without a heartbeat after which a worker is removed from the list.
 FORGOTTEN_AFTER = 60 * HEARTBEAT_EVERY
@@ -69,7 +69,7 @@ class _PruneLogs:
         if monotonic() >= self.due_at:
             with optional_table(alias):
                 after = self._start(alias) if self.after is None else self.after
-                deleted, self.after = logs.delete_orphans(alias, after)
+                deleted, self.after = retention.delete_orphaned_logs(alias, after)
             if not (deleted or self.after):
                 self.due_at = monotonic() + LOG_SEARCH_PAUSE
         return deleted
@@ -77,7 +77,7 @@ class _PruneLogs:
     def _start(self, alias: str) -> int:
         """Choose a random part, or workers that restart often would never reach the last."""
         first, last = AttemptLog.objects.using(alias).aggregate(Min("pk"), Max("pk")).values()
-        return random.randrange(first - 1, last, logs.WINDOW) if last else 0
+        return random.randrange(first - 1, last, retention.LOG_WINDOW) if last else 0
 
 
 def _forget_workers(alias: str) -> None:

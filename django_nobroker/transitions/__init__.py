@@ -28,13 +28,13 @@ from .operate import (
     set_progress,
 )
 from .reruns import rerun
+from .retention import prune
 from .sweep import (
     PATIENCE,
     REAP_CHUNK,
     HeldUp,
     expired_and_gates,
     note_expired,
-    prune,
     queues_with_expired,
     reap,
     recover,

@@ -29,7 +29,7 @@ from ..sql.refusals import explaining_references
 from ..values import payloads
 from ..values.arguments import checked_time, seconds_of
 from ..values.failures import clean
-from . import duplicates, endings, expiry, logs, settle, steps, termination
+from . import duplicates, endings, expiry, logs, retention, settle, steps, termination
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions
 from .gates import inbox, members
@@ -298,7 +298,7 @@ def compact(alias: str, jobs: JobQuerySet) -> CompactionResult:
     if not connection.in_atomic_block:
         while steps.delete_orphans(alias):
             pass
-        logs.delete_all_orphans(alias)
+        retention.delete_all_orphaned_logs(alias)
         dialect.reclaim(connection)
     return CompactionResult(removed, before, dialect.table_bytes(connection))
 

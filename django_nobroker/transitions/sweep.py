@@ -1,16 +1,14 @@
-"""Housekeeping: reap ends expired leases (-> ready or dead), prune deletes old jobs.
+"""Ends expired leases, which makes their jobs ready or dead.
 
-Both work in small batches, and one bad row never stops the rest.
+It works in small batches, and one bad row never stops the rest.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache, reduce
-from operator import or_
+from functools import lru_cache
 from typing import NamedTuple
 
 from django.db import DatabaseError, connections, transaction
@@ -27,17 +25,12 @@ from ..output.logs import about
 from ..policies import wait_after
 from ..sql.refusals import reason
 from ..values.failures import Failure
-from . import duplicates, logs, settle, termination
+from . import settle
 from .moves import BURY
 
 logger = logging.getLogger("django_nobroker")
 
 REAP_CHUNK = 200
-# Seconds by which two searches for old jobs overlap, at least. It must exceed KEEP_REQUEST.
-PRUNE_OVERLAP = 30.0
-# Seconds between searches of the whole history. They find jobs that were imported or committed
-# late, and duplicates whose survivor has finished.
-FULL_SEARCH_EVERY = 3600.0
 # Stands for undelivered messages among the names of queues. No queue can have this name.
 _MESSAGES = "?"
 # Whether an expiry was recorded since the last renewal. A time in the future is an error, and is
@@ -262,113 +255,3 @@ def note_expired(alias: str, queues: Sequence[str]) -> int:
         lambda locked: dialect.update(unseen, locked, {"expired_seen_at": Now()}),
         skip_locked=True,
     )
-
-
-class PruneWindow:
-    """Remembers when one worker last deleted all old jobs, so that it needn't search them again.
-
-    The index of finished jobs has no queue. A full search for one queue's old jobs therefore reads
-    all jobs that other queues keep for longer.
-    """
-
-    def __init__(self) -> None:
-        self._scope: object = None
-        self._cleared_at = self._full_search_at = -math.inf
-
-    def seconds(self, scope: object, now: float) -> float | None:
-        """Return how far to search beyond the retention, or None to search everything."""
-        if scope != self._scope or now >= self._full_search_at:
-            return None
-        # Rounded up, because each value needs its own compiled query.
-        return PRUNE_OVERLAP * (2 + (now - self._cleared_at) // PRUNE_OVERLAP)
-
-    def note_cleared(self, scope: object, began: float) -> None:
-        """Record a search that left no old job behind."""
-        if self.seconds(scope, began) is None:
-            self._full_search_at = began + FULL_SEARCH_EVERY
-        self._scope, self._cleared_at = scope, began
-
-
-def prune(
-    alias: str,
-    default: QueueOptions,
-    queues: dict[str, QueueOptions],
-    *,
-    limit: int = 500,
-    window: PruneWindow | None = None,
-) -> int:
-    """Delete up to `limit` jobs that are older than KEEP_DONE or KEEP_DEAD; return how many.
-
-    A merged duplicate stays while its survivor may still run.
-    """
-    window = window or PruneWindow()
-    scope, began = (alias, default, queues), monotonic()
-    past = _past(default, queues, window.seconds(scope, began))
-    # Read first, which takes no write lock on SQLite.
-    ids: list[int] = []
-    needed: set[int] = set()
-    for state, condition in past:
-        if len(ids) < limit:
-            found = _outlived(alias, state, condition, limit).column()[: limit - len(ids)]
-            if found and state == State.CANCELLED:
-                needed |= duplicates.keep_needed(alias, found)
-            ids += [pk for pk in found if pk not in needed]
-    deleted = _delete_outlived(alias, past, ids) if ids else 0
-    if deleted == len(ids) < limit and not needed:
-        window.note_cleared(scope, began)
-    return deleted
-
-
-def _delete_outlived(alias: str, past: list[tuple[State, Q]], ids: list[int]) -> int:
-    any_past = reduce(or_, (Q(state=state) & condition for state, condition in past))
-    outlived = Job.objects.using(alias).filter(any_past)
-    dialect = sql.dialect(connections[alias])
-    deleted = dialect.change_locked(
-        outlived, ids, lambda locked: dialect.delete(outlived, locked), skip_locked=True
-    )
-    logs.jobs_deleted(alias, ids)
-    return deleted
-
-
-@lru_cache
-def _outlived(alias: str, state: State, condition: Q, limit: int) -> sql.Precompiled:
-    """Return the query for the jobs to delete in one state.
-
-    Querying one state in index order forces the planner to use the index, although MySQL may sort
-    the jobs of a small queue.
-    """
-    ended = Job.objects.using(alias).settled(state).filter(condition).order_by("finished_at")
-    if state == State.CANCELLED:
-        ended = ended.filter(Q(merged_into=None) | ~duplicates.NEEDED)
-    return sql.Precompiled.of(ended.values_list("pk", flat=True)[:limit])
-
-
-def _past(
-    default: QueueOptions, queues: dict[str, QueueOptions], window: float | None
-) -> list[tuple[State, Q]]:
-    """Return for each state the condition for jobs to delete; an option of None keeps them."""
-    own: dict[tuple[float | None, float | None], list[str]] = defaultdict(list)
-    for name, options in queues.items():
-        own[options.keep_done, options.keep_dead].append(name)
-    kept = (default.keep_done, default.keep_dead)
-    own.pop(kept, None)
-    named = [name for names in own.values() for name in names]
-    groups = [(kept, ~Q(queue__in=named) if named else Q())]
-    groups += [(keep, Q(queue__in=names)) for keep, names in own.items()]
-    # With one retention for all queues, a search reads only the jobs that it deletes.
-    window = window if named else None
-    return [
-        (state, which & _older(state, seconds, window))
-        for (done, dead), which in groups
-        for state, seconds in ((State.DONE, done), (State.CANCELLED, done), (State.DEAD, dead))
-        if seconds is not None
-    ]
-
-
-def _older(state: State, seconds: float, window: float | None) -> Q:
-    older = Q(finished_at__lt=Ahead(-seconds))
-    if window is not None:
-        older &= Q(finished_at__gt=Ahead(-seconds - window))
-    if state == State.CANCELLED and seconds < termination.KEEP_REQUEST:
-        return older & (Q(leased_by="") | Q(finished_at__lt=Ahead(-termination.KEEP_REQUEST)))
-    return older

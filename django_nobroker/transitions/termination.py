@@ -23,8 +23,6 @@ from ..values.failures import Failure
 from . import endings
 
 REASON = "the job was cancelled and told to stop"
-# Seconds for which a job that was cancelled while running is kept, so that its worker can find out.
-KEEP_REQUEST = 10.0
 _FAILURE = Failure.of(Terminated(REASON))
 
 

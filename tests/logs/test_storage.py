@@ -12,7 +12,7 @@ from django_nobroker.clock import Ahead
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import AttemptLog
 from django_nobroker.testing import run_due
-from django_nobroker.transitions import logs
+from django_nobroker.transitions import logs, retention
 from django_nobroker.worker import job_logs
 from tests.support.admin.jobs import page
 from tests.support.citus import not_on_citus
@@ -47,7 +47,7 @@ class DeletionTests(TestCase):
         self.assertEqual(logged_jobs(), [self.kept.pk])
 
     def test_job_that_escaped_a_delete_keeps_its_log(self):
-        logs.jobs_deleted("default", [self.job.pk])
+        retention.delete_logs("default", [self.job.pk])
         self.assertEqual(messages(self.job), [["1"]])
 
     @override_settings(NOBROKER={"QUEUES": {"brief": {"KEEP_DONE": 0}}})
@@ -61,7 +61,7 @@ class DeletionTests(TestCase):
         run_due()
         self.assertEqual(logged_jobs(), [self.kept.pk])
 
-    @mock.patch.object(logs, "WINDOW", 1)
+    @mock.patch.object(retention, "LOG_WINDOW", 1)
     @mock.patch("random.randrange", return_value=0)
     def test_search_for_orphans_continues_where_it_stopped(self, start):
         execute("DELETE FROM nobroker_job WHERE id = %s", [self.job.pk])
@@ -138,7 +138,7 @@ class FailureTests(Quiet, TransactionTestCase):
         bench.maintenance.tick()
         self.assertEqual(logged_jobs(), [job.pk for job in jobs[2:]])
 
-    @mock.patch.object(logs, "WINDOW", 1)
+    @mock.patch.object(retention, "LOG_WINDOW", 1)
     def test_compact_deletes_all_orphans(self):
         for _ in range(3):
             ran(echo)

@@ -9,7 +9,7 @@ from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Ahead
 from django_nobroker.consuming import housekeeping
 from django_nobroker.models import Step
-from django_nobroker.transitions import sweep
+from django_nobroker.transitions import retention
 
 TAGS = ["locks"]
 
@@ -26,7 +26,7 @@ def add(queue, age, count=1, state="done"):
 class HistoryTests(TestCase):
     def setUp(self):
         self.now = 0.0
-        for module in (sweep, housekeeping):
+        for module in (retention, housekeeping):
             self.enterContext(mock.patch.object(module, "monotonic", lambda: self.now))
         self.cleanups = housekeeping.cleanups()
 
