@@ -18,7 +18,7 @@ from ..clock import Now
 from ..models import Job, JobOverview, QueueControl, Total, WorkerProcess
 from ..reports import figures, health
 from ..reports.health import backlogs
-from ..reports.statistics import activity, stats
+from ..reports.statistics import activity, periods, stats
 from ..reports.statistics.stats import QueueOverview
 from . import databases
 from .display import charts
@@ -31,7 +31,7 @@ from .queues import with_links
 if TYPE_CHECKING:
     from .changelist.lists import JobListAdmin
 
-PERIODS = {"hour": activity.HOUR, "day": activity.DAY}
+PERIODS = {"hour": periods.HOUR, "day": periods.DAY_IN_QUARTER_HOURS}
 EXAMPLE = {
     "code": """# settings.py
 TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend"}}
@@ -161,8 +161,7 @@ def _workers(workers: Any) -> dict[str, int]:
     # A worker's own count is as old as its last heartbeat.
     held = stats.held_by(workers.db)
     for worker in workers.annotate(now=Now()):
-        state = "stopping" if worker.is_stopping else "online"
-        state = "gone" if stats.is_gone(worker, worker.now) else state
+        state = stats.state_of(worker, worker.now)
         counts[state] += 1
         if state == "online" and not worker.is_http:
             counts["slots"] += worker.concurrency

@@ -20,7 +20,7 @@ from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, QueueControl
 from ..reports import figures, health
 from ..reports.access import may
-from ..reports.statistics import activity, stats
+from ..reports.statistics import activity, periods, stats
 from . import databases, journal
 from .display import cells
 from .display.queue_rows import QueueRow, charted
@@ -87,8 +87,8 @@ class QueueControlAdmin(BaseAdmin):
         alias = databases.current()
         found = [one for one in stats.queues(alias) if one.queue == name]
         queue = found[0] if found else stats.QueueOverview(name)
-        hour = queue.hour or activity.of_queue(alias, name, activity.HOUR)
-        day = activity.of_queue(alias, name, activity.DAY)
+        hour = queue.hour or activity.of_queue(alias, name, periods.HOUR)
+        day = activity.of_queue(alias, name, periods.DAY_IN_QUARTER_HOURS)
         context = {
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),

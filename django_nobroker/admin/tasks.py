@@ -17,8 +17,8 @@ from .. import conf
 from ..models import TaskTotal
 from ..reports.figures import duration, instant, moment, number, percent
 from ..reports.jobs.states import DUE, Status
-from ..reports.statistics import task_jobs, task_stats
-from ..reports.statistics.activity import Period
+from ..reports.statistics import periods, task_jobs, task_stats
+from ..reports.statistics.periods import Period
 from ..reports.statistics.task_jobs import JobCounts
 from ..reports.statistics.task_stats import TaskReport, TaskStats
 from ..values.task_counts import TaskCounts
@@ -41,9 +41,9 @@ class PeriodChoice(NamedTuple):
 
 
 PERIODS = {
-    "hour": PeriodChoice(task_stats.HOUR, gettext_lazy("Last hour"), gettext_lazy("hour before")),
-    "day": PeriodChoice(task_stats.DAY, gettext_lazy("Last day"), gettext_lazy("day before")),
-    "week": PeriodChoice(task_stats.WEEK, gettext_lazy("Last week"), gettext_lazy("week before")),
+    "hour": PeriodChoice(periods.HOUR, gettext_lazy("Last hour"), gettext_lazy("hour before")),
+    "day": PeriodChoice(periods.DAY, gettext_lazy("Last day"), gettext_lazy("day before")),
+    "week": PeriodChoice(periods.WEEK, gettext_lazy("Last week"), gettext_lazy("week before")),
 }
 DEFAULT_PERIOD = "day"
 SLOWEST = 5

@@ -84,9 +84,9 @@ class WorkerAdmin(BaseAdmin):
     def status(self, worker: Any) -> str:
         """Return the heartbeat's age and, for a dead worker, what happens to its jobs."""
         heartbeat_age = figures.duration(round(stats.silence(worker, worker.now)))
-        if not stats.is_gone(worker, worker.now):
+        if (state := stats.state_of(worker, worker.now)) != "gone":
             heard = _("Last heartbeat %(time)s ago") % {"time": heartbeat_age}
-            if worker.is_stopping:
+            if state == "stopping":
                 return format_html("<strong>{}</strong> {}", _("Stopping."), heard)
             return heard
         return format_html(

@@ -22,7 +22,7 @@ from django.urls import reverse
 
 from django_nobroker import Job, Queue
 from django_nobroker.reports.figures import duration
-from django_nobroker.reports.statistics import activity, task_stats
+from django_nobroker.reports.statistics import activity, periods, task_stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.admin.queues import text
 from tests.support.commands import as_json, command
@@ -146,7 +146,7 @@ class IncidentTests(ProcessTestCase):
         for queue in {one.queue for one in self.record}:
             attempts = [one for one in self.record if one.queue == queue]
             self.assert_metrics(f'nobroker_%s_total{{queue="{queue}"}}', attempts)
-            hour = activity.total(activity.of_queue("default", queue, activity.HOUR))
+            hour = activity.total(activity.of_queue("default", queue, periods.HOUR))
             self.assertEqual((hour.done, hour.failed, hour.dead), counts(attempts))
             self.assert_total_time(hour.mean_run * len(attempts), attempts)
         self.assert_commands([one for one in self.record if one.queue == "default"])
@@ -167,7 +167,7 @@ class IncidentTests(ProcessTestCase):
         self.assertIn(f"Jobs that died {dead} ", page)
         self.assertIn(f"Retrying {now['retried']} Blocked 0 Running 0 Dead {now['dead']} ", page)
         self.assertIn(f" {done} {rate} ", text(self.get("job_tasks")))
-        counted = task_stats.report("default", task_stats.HOUR).tasks[task].current
+        counted = task_stats.report("default", periods.HOUR).tasks[task].current
         self.assert_total_time(counted.run_seconds, attempts)
         successes = [one for one in attempts if one.outcome == "done"]
         for label, percentile in {"Median": 50, "95th percentile": 95, "Longest": 100}.items():

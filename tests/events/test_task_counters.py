@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Queue, Reject, Snooze
 from django_nobroker.events import counters, task_counters
 from django_nobroker.models import TaskInterval, TaskTotal, Total, WorkerProcess
-from django_nobroker.reports.statistics import task_stats
+from django_nobroker.reports.statistics import periods, task_stats
 from tests.support.commands import nobroker
 from tests.support.elsewhere import Elsewhere
 from tests.support.reports import count_attempts, scrape
@@ -45,8 +45,8 @@ def refused():
 
 class Counted(Quiet):
     def assertCounted(self, done, failed=0, dead=0, name=NAME):
-        periods = (task_stats.HOUR, task_stats.DAY)
-        found = [task_stats.report("default", one).tasks[name].current for one in periods]
+        both = (periods.HOUR, periods.DAY)
+        found = [task_stats.report("default", one).tasks[name].current for one in both]
         for counts in (*found, TaskTotal.objects.get(name=name)):
             self.assertEqual((counts.done, counts.failed, counts.dead), (done, failed, dead))
 

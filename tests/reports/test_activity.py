@@ -6,7 +6,8 @@ from django.test import SimpleTestCase, TestCase
 
 from django_nobroker.models import Minute
 from django_nobroker.reports.statistics import activity
-from django_nobroker.reports.statistics.activity import DAY, HOUR, Activity
+from django_nobroker.reports.statistics.activity import Activity
+from django_nobroker.reports.statistics.periods import DAY_IN_QUARTER_HOURS, HOUR
 from tests.support.reports import minute
 
 
@@ -27,7 +28,7 @@ class PeriodTests(TestCase):
             Minute(queue="mail", minute=last - timedelta(minutes=back), done=1)
             for back in range(1, 24 * 60 - 15)
         )
-        steps = activity.of_queue("default", "mail", DAY)
+        steps = activity.of_queue("default", "mail", DAY_IN_QUARTER_HOURS)
         self.assertEqual({step.begins.minute for step in steps}, {0, 15, 30, 45})
         self.assertEqual(sum(step.done for step in steps), 24 * 60 - 15)
         self.assertEqual([step.done for step in steps[1:-1]], [15] * 94)

@@ -8,7 +8,7 @@ from django.utils import timezone
 
 from django_nobroker.admin.display.task_charts import Interval, charted
 from django_nobroker.reports.statistics import task_stats
-from django_nobroker.reports.statistics.task_stats import DAY, HOUR, WEEK
+from django_nobroker.reports.statistics.periods import DAY, HOUR, WEEK
 from django_nobroker.values.task_counts import TaskCounts
 from tests.support.reports import count_attempts
 

@@ -215,7 +215,7 @@ def _check_workers(health: Health) -> None:
             concurrency=worker.concurrency,
             heartbeat_seconds=round(stats.silence(worker, worker.now), 1),
             up=not stats.is_gone(worker, worker.now),
-            stopping=worker.is_stopping and not stats.is_gone(worker, worker.now),
+            stopping=stats.state_of(worker, worker.now) == "stopping",
         )
         for worker in workers
     ]

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from ...models import TaskTotal
 from ...values.task_counts import TaskCounts
-from ..statistics import task_stats
-from ..statistics.activity import Period
+from ..statistics import periods, task_stats
+from ..statistics.periods import Period
 from ..statistics.stats import QueueOverview
 
 # A task fails if it has at least N more failures than the tolerated share of its attempts.
@@ -52,7 +52,7 @@ class Incident(NamedTuple):
 
 def find(alias: str, now: datetime) -> tuple[list[Incident], list[Incident]]:
     """Return the failing tasks and the slow ones, the worst first."""
-    hours = task_stats.report(alias, task_stats.DAY, now=now)
+    hours = task_stats.report(alias, periods.DAY, now=now)
     # These replace the last two of the hours.
     minutes = task_stats.report(alias, Period(61 + now.minute, 1), now=now)
     failing: list[Incident] = []

@@ -8,30 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from ...clock import Ahead, Now
 from ...models import Minute
+from .periods import Period
 
 MINUTE = timedelta(minutes=1)
 _SUMS = ("done", "failed", "dead", "wait_seconds", "run_seconds")
-
-
-class Period(NamedTuple):
-    """The last N steps of M minutes each, including the current one."""
-
-    steps: int
-    minutes: int
-
-    @property
-    def seconds(self) -> int:
-        """The length of the whole period."""
-        return self.steps * self.minutes * 60
-
-
-HOUR = Period(60, 1)
-# In steps of a quarter of an hour, which begin at a round time in every time zone.
-DAY = Period(96, 15)
 
 
 @dataclass(slots=True)
@@ -104,6 +88,4 @@ def _by_queue(minutes: Any, period: Period) -> dict[str, list[Activity]]:
 
 def _steps(now: datetime, period: Period) -> list[Activity]:
     """Return the empty steps of a period that ends now."""
-    current = now.replace(minute=now.minute - now.minute % period.minutes, second=0, microsecond=0)
-    step = MINUTE * period.minutes
-    return [Activity(current - step * back) for back in reversed(range(period.steps))]
+    return [Activity(start) for start in period.edges(now)[:-1]]

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from django.conf import settings
 from django.db import connections
@@ -25,7 +25,7 @@ from ...integrations import adapters
 from ...models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
 from ...values.arguments import QUEUE_NAME
 from ..presence import Presence
-from . import activity
+from . import activity, periods
 from .activity import Activity
 
 # Up to this many waiting jobs are counted in each lane.
@@ -212,7 +212,7 @@ def queues(alias: str) -> list[QueueOverview]:
     dead = sql.by_queue(alias, State.DEAD)
     controls = {control.queue: control for control in QueueControl.objects.using(alias)}
     hindered = hindrances(alias, ready, controls)
-    hours = activity.of_all(alias, activity.HOUR)
+    hours = activity.of_all(alias, periods.HOUR)
     names = {*ready, *leased, *dead, *controls, *hours, *current().queues}
     return [
         QueueOverview(
@@ -268,7 +268,7 @@ def workers(alias: str) -> list[dict[str, Any]]:
             "started_at": worker.started_at,
             "heard_at": worker.heartbeat_at,
             "versions": worker.versions,
-            "stopping": worker.is_stopping and not is_gone(worker, worker.now),
+            "stopping": state_of(worker, worker.now) == "stopping",
         }
         for worker in known
     ]
@@ -290,3 +290,10 @@ def is_gone(worker: WorkerProcess, now: datetime) -> bool:
     """Return whether a worker has missed its heartbeats for longer than GONE_AFTER."""
     is_quiet = worker.quiet_until is not None and worker.quiet_until >= now
     return silence(worker, now) > GONE_AFTER and not is_quiet
+
+
+def state_of(worker: WorkerProcess, now: datetime) -> Literal["online", "stopping", "gone"]:
+    """Return a worker's state. One that was killed while it was stopping is gone."""
+    if is_gone(worker, now):
+        return "gone"
+    return "stopping" if worker.is_stopping else "online"

@@ -12,15 +12,9 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import NamedTuple
 
-from django.utils import timezone
-
 from ...models import TaskInterval, TaskTotal
 from ...values.task_counts import COLUMNS, TaskCounts
-from .activity import Period
-
-HOUR = Period(60, 1)
-DAY = Period(24, 60)
-WEEK = Period(56, 180)
+from .periods import Period
 
 
 @dataclass
@@ -64,7 +58,7 @@ def report(
     totals = list(TaskTotal.objects.using(alias).only("name", "since"))
     names = {one.pk: one.name for one in totals}
     length = TaskInterval.MINUTE if period.minutes < TaskInterval.HOUR else TaskInterval.HOUR
-    edges = _edges(period, now or datetime.now(UTC))
+    edges = period.edges(now or datetime.now(UTC))
     rows = TaskInterval.objects.using(alias).filter(
         minutes=length, start__gte=edges[0] - timedelta(seconds=period.seconds)
     )
@@ -93,12 +87,3 @@ def among_others(alias: str, tasks: Iterable[str]) -> set[str]:
     """Return which of these tasks have no figures of their own, because too many others do."""
     counted = set(TaskTotal.objects.using(alias).values_list("name", flat=True))
     return set(tasks) - counted if TaskTotal.OTHERS in counted else set()
-
-
-def _edges(period: Period, now: datetime) -> list[datetime]:
-    """Return times in UTC at which stored intervals begin, as round as possible in local time."""
-    last = now.replace(minute=now.minute - now.minute % period.minutes, second=0, microsecond=0)
-    if hours := period.minutes // TaskInterval.HOUR:
-        last -= timedelta(hours=timezone.localtime(last).hour % hours)
-    step = timedelta(minutes=period.minutes)
-    return [last + step * place for place in range(1 - period.steps, 2)]
