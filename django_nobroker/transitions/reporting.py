@@ -11,8 +11,8 @@ A report is written at once, unless it can be left to the job's worker and one o
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, nullcontext
 
 from django.db import Error, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -33,7 +33,9 @@ class Deferred:
     newest: Report | None = None
     saved: Report | None = None
 
-    def __init__(self) -> None:
+    def __init__(self, is_managed_thread: Callable[[], bool]) -> None:
+        # Returns whether the worker cleans up the calling thread's connections.
+        self.is_managed_thread = is_managed_thread
         # A process that the handler forks must write its reports itself.
         self.pid = os.getpid()
 
@@ -41,6 +43,15 @@ class Deferred:
 def record(alias: str, job: Job, report: Report) -> bool:
     """Write a report, or leave it to the worker; return whether the job is still held."""
     connection, deferred = connections[alias], job.deferred_progress
+    if deferred is None or connection.connection is not None or deferred.is_managed_thread():
+        return _record(connection, job, report)
+    # Nothing else would close the connection of a library's thread, or return it to the pool.
+    with closing(connection):
+        return _record(connection, job, report)
+
+
+def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
+    alias, deferred = connection.alias, job.deferred_progress
     if sql.dialect(connection).in_statement(connection):
         # A transaction's isolation level can't be queried now, so its report is dropped.
         if deferred is not None and not compat.in_transaction(connection):

@@ -35,6 +35,11 @@ threads: WeakKeyDictionary[ThreadConnections, None] = WeakKeyDictionary()
 sessions: WeakKeyDictionary[Any, sql.Session] = WeakKeyDictionary()
 
 
+def is_managed_thread() -> bool:
+    """Return whether the worker manages the calling thread's connections."""
+    return this_thread.connections is not None
+
+
 def has_job_connection(alias: str) -> bool:
     """Return whether a thread that the worker manages is connected to a database."""
     return any(threads_connected_to(alias))

@@ -290,3 +290,36 @@ class LockTests(ProgressCase):
         Group.objects.bulk_create(Group(name=name) for name in "abcd")
         self.finish(handler, "cancelled")
         self.assertEqual(reported, ["a"])
+
+
+class ThreadTests(ProgressCase):
+    def stays_connected(self, job):
+        job.set_progress(0.5)
+        return connection.connection is not None
+
+    def test_connection_that_a_report_opens_on_another_thread_is_closed(self):
+        def handler(job):
+            self.assertFalse(elsewhere(self.stays_connected, job))
+            self.assertEqual(visible(job), (0.5, ""))
+
+        self.finish(handler)
+
+    def test_connection_is_closed_if_the_lease_is_lost(self):
+        def report(job):
+            with self.assertRaises(LeaseLost):
+                job.set_progress(0.5)
+            self.driver = connection.connection
+
+        self.finish(lambda job: (Queue().cancel(id=job.id), elsewhere(report, job)), "cancelled")
+        self.assertIsNone(self.driver)
+
+    def test_other_connections_stay_open(self):
+        def query_and_report(job):
+            Group.objects.count()
+            return self.stays_connected(job)
+
+        def handler(job):
+            self.assertTrue(self.stays_connected(job))
+            self.assertTrue(elsewhere(query_and_report, job))
+
+        self.finish(handler)
