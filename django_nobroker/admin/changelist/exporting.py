@@ -112,7 +112,7 @@ def _file(request: HttpRequest, jobs: Any, cl: Any, suffix: str) -> HttpResponse
         if size > MOST_BYTES:
             break
     is_across = request.POST.get("select_across") == "1"
-    is_partial = cl.sample or (is_across and (cl.is_cut or cl.most_read))
+    is_partial = cl.sample or (is_across and (cl.is_cut or cl.coverage.stopped_after))
     is_complete = len(texts) == len(ids) and not is_partial
     if suffix == "csv":
         # Without the byte order mark, Excel doesn't read the file as UTF-8.

@@ -198,9 +198,9 @@ def dead_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     if is_cut and (condition := scanning.newest(dead, MOST_LETTERS)):
         dead = dead.filter(condition)
     groups, bounds = grouped(dead), {}
-    if groups and (is_cut or cl.is_cut or cl.most_read):
+    if groups and (is_cut or cl.is_cut or cl.coverage.stopped_after):
         first = min(group.first for group in groups)
-        bounds = _bounds(*(cl.oldest_read or (first, 0)))
+        bounds = _bounds(*(cl.coverage.oldest_read or (first, 0)))
     # Otherwise the list of a group, and its actions, would cover fewer jobs than this page.
     needs_full_scan = cl.root_queryset[scanning.LOOKED_THROUGH :].exists()
     context = {
@@ -234,7 +234,7 @@ def failing_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
         "buttons": [(RUN_NOW, _("Run all now")), (CANCEL, _("Cancel all"))],
         "state": Status.RETRYING.value,
     }
-    bounds = _bounds(*cl.oldest_read) if cl.most_masked or cl.most_read else {}
+    bounds = _bounds(*cl.coverage.oldest_read) if cl.coverage.stopped_after else {}
     _add_causes(cl, jobs, groups[:MOST_GROUPS], DUE, bounds)
     for group in groups[:MOST_GROUPS]:
         group.query = _query(cl, group, bounds)

@@ -35,7 +35,7 @@ from ...reports.jobs import blocking
 from ...reports.jobs.states import FAILING, Status
 from ...reports.jobs.summaries import summarized
 from ...reports.search import text_search
-from ...reports.search.word_search import Shown, WordSearch
+from ...reports.search.word_search import WordSearch
 from ...values.keys import whole_number_in
 from ..detail import base
 from ..display import cells
@@ -46,6 +46,7 @@ from . import exporting, filters, scanning
 from .actions import Sample, plan_in
 from .filters import ROW, JobFilter
 from .scanning import DEPTH
+from .searching import Coverage, ListSearch
 from .toolbar import Toolbar
 
 
@@ -201,15 +202,6 @@ class JobList(ChangeList):
 
     # Whether the scan limit was reached.
     is_cut = False
-    # If a search stopped early, one of these is the number of newest jobs that it read; else 0.
-    # For a user without `unmask_job`, older jobs' arguments and errors may not have been searched.
-    most_masked = 0
-    # For other users, the database has searched those, and only wrapped errors may be missed.
-    most_read = 0
-    # The finish time and the ID of the oldest job whose text was searched.
-    oldest_read: tuple[Any, int] | None = None
-    # Whether the search is for a job's ID, and so has read no tracebacks.
-    is_id_search = False
     # The monotonic time at which this request stops reading errors.
     until = 0.0
     # Whether the chosen cause comes from the link of an earlier release.
@@ -217,6 +209,7 @@ class JobList(ChangeList):
     # Set if only some of the jobs that may have the chosen cause were read.
     sample: Sample | None = None
     search: WordSearch | None = None
+    coverage = Coverage()
     # The searches to offer instead of this one.
     suggestions: Sequence[str] = ()
     _found: Any = None
@@ -292,7 +285,7 @@ class JobList(ChangeList):
         self.show_admin_actions = bool(self.result_count)
 
     def read(self, request: HttpRequest, rows: Any) -> Any:
-        """Fetch some jobs of this list, with a `match_note` if a row doesn't show why it is one."""
+        """Fetch jobs. Those that matched only by ID or by an earlier error get a `match_note`."""
         jobs = self.model_admin.read(request, rows)
         if wanted := self.search:
             asked = [job for job in jobs if self.searches_attempts or job.pk == wanted.pk]
@@ -305,7 +298,7 @@ class JobList(ChangeList):
 
     @property
     def below_toolbar(self) -> JobList:
-        """This list for Django's template, which is left with only a project's own filters."""
+        """A copy for Django's template, without the search box and filters of our toolbar."""
         rest = copy(self)
         rest.filter_specs = [one for one in self.filter_specs if not isinstance(one, JobFilter)]
         rest.has_filters, rest.search_fields = bool(rest.filter_specs), ()
@@ -369,7 +362,7 @@ class JobList(ChangeList):
         return any(spec.value() is not None and not spec.by_index for spec in self._filters())
 
     def _search(self, request: HttpRequest, found: Any, wanted: WordSearch) -> Any:
-        """Search all jobs by id, key and subject, and the newest ones by text."""
+        """Keep the jobs that match the search, and note its coverage."""
         if wanted.is_too_long:
             return found.filter(Among([]))
         if (plan := plan_in(request)) and plan.ids:
@@ -378,49 +371,27 @@ class JobList(ChangeList):
         near = self._in_scan_window(
             request, found.order_by(*self.model_admin.get_ordering(request))
         )
-        named = wanted.by_index(found, with_attempts=self.searches_attempts, until=self.until)
-        read = self._read_texts(request, near, wanted)
-        if (self.most_read or self.most_masked) and _is_grouped(request):
-            # The rows of this page cover only the jobs that were searched in full.
-            near = near.filter(Among(read))
-        return found.filter(
-            named | wanted.by_text(near, read, with_attempts=self.searches_attempts)
-        )
+        matches, self.coverage = ListSearch(
+            wanted=wanted,
+            most=self._most_searched(request),
+            until=self.until,
+            with_attempts=self.searches_attempts,
+            with_tracebacks=not self._is_id_search(request),
+            is_grouped=_is_grouped(request),
+            has_cause="cause" in self.params,
+        ).run(found, near)
+        self.is_cut |= self.coverage.is_cut
+        return found.filter(matches)
 
-    def _read_texts(self, request: HttpRequest, jobs: Any, wanted: WordSearch) -> Shown:
-        """Return the terms that each of the newest jobs shows, and note how far that went.
-
-        The database can neither read a traceback nor ignore the case of letters in escaped JSON.
-        """
+    def _is_id_search(self, request: HttpRequest) -> bool:
+        """Return whether the search is for a job's ID, and so needn't read tracebacks."""
         # A row must search as its page did, even if its link lifts the scan limit.
         added_by_row = request.GET.get(ROW, "").split(".")
-        is_full = scanning.is_full_scan(request) and DEPTH not in added_by_row
+        if scanning.is_full_scan(request) and DEPTH not in added_by_row:
+            return False
         # A shorter number is more likely to be a status or an errno.
-        if (pk := whole_number_in(wanted.text) or 0) >= 1000 and not is_full:
-            self.is_id_search = self.root_queryset.filter(pk=pk).exists()
-        most = self._most_searched(request)
-        ends = dict(jobs.values_list("pk", "finished_at")[: most + 1])
-        # Leave time for a sample of the causes.
-        spare = scanning.READ_SECONDS / 4 if _is_grouped(request) or "cause" in self.params else 0
-        ids = list(ends)[:most]
-        if self.searches_attempts and len(ends) > most:
-            # Also search the newest N jobs that have a failed attempt, which may be older.
-            failed = jobs.filter(text_search.has_attempt()).values_list("pk", flat=True)[:most]
-            ids = list(dict.fromkeys([*ids, *failed]))
-        read = wanted.read(
-            ids,
-            with_attempts=self.searches_attempts,
-            with_tracebacks=not self.is_id_search,
-            until=self.until - spare,
-        )
-        covered = min(len(read), most)
-        if covered < len(ends) and sees_secrets(request):
-            self.most_read = covered
-        elif covered < len(ends):
-            self.is_cut, self.most_masked = True, covered
-        if _is_grouped(request):
-            self.oldest_read = min(((ends[pk], pk) for pk in read), default=None)
-        return read
+        pk = whole_number_in(self._word) or 0
+        return pk >= 1000 and self.root_queryset.filter(pk=pk).exists()
 
     def _most_searched(self, request: HttpRequest) -> int:
         """Return how many jobs a search reads as they are shown."""

@@ -114,12 +114,14 @@ class Toolbar(NamedTuple):
     @property
     def omission(self) -> str:
         """One line about what may have left jobs out, or ""."""
-        skipped = _("Wrapped errors were not searched.") if self.cl.is_id_search else ""
+        skipped = (
+            _("Wrapped errors were not searched.") if self.cl.coverage.skips_tracebacks else ""
+        )
         return f"{self._narrowest_limit()} {skipped}".strip()
 
     def _narrowest_limit(self) -> str:
         cl = self.cl
-        if most := cl.most_masked or cl.most_read:
+        if most := cl.coverage.stopped_after:
             return ngettext(
                 "Only the newest %s job was searched in full.",
                 "Only the newest %s jobs were searched in full.",
