@@ -14,7 +14,7 @@ from .. import conf, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
 from ..models import HEARTBEAT_EVERY, AttemptLog, Step, WorkerProcess
-from ..sql.optional_tables import optional_table
+from ..sql.optional_tables import optional_table, short_lock_waits
 from ..transitions import retention
 from ..transitions.retention import FULL_SEARCH_EVERY, PruneWindow
 
@@ -37,6 +37,8 @@ class Cleanup(NamedTuple):
     every: float
     # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
     any_environment: bool = False
+    # Whether jobs can run without its table.
+    is_optional: bool = False
 
 
 def _prune_jobs(window: PruneWindow, alias: str) -> int:
@@ -67,7 +69,7 @@ class _PruneLogs:
     def __call__(self, alias: str) -> int:
         deleted = 0
         if monotonic() >= self.due_at:
-            with optional_table(alias):
+            with optional_table(alias), short_lock_waits(alias):
                 after = self._start(alias) if self.after is None else self.after
                 deleted, self.after = retention.delete_orphaned_logs(alias, after)
             if not (deleted or self.after):
@@ -93,9 +95,9 @@ def cleanups() -> tuple[Cleanup, ...]:
     return (
         Cleanup(partial(_prune_jobs, PruneWindow()), "deleting old jobs", every=10.0),
         Cleanup(_PruneSteps(), "deleting old checkpoints", every=60.0),
-        Cleanup(_PruneLogs(), "deleting old logs", every=10.0),
+        Cleanup(_PruneLogs(), "deleting old logs", every=10.0, is_optional=True),
         Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
         Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
         Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),
-        Cleanup(forget_minutes, "deleting old counts", every=60.0),
+        Cleanup(forget_minutes, "deleting old counts", every=60.0, is_optional=True),
     )

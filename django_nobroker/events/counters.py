@@ -22,6 +22,7 @@ from ..fields import seconds_between
 from ..models import Job, Minute, Total, WorkerProcess
 from ..output.repeats import RepeatLog
 from ..sql import refusals
+from ..sql.optional_tables import short_lock_waits
 from ..transitions import moves
 from ..values.task_counts import TaskCounts
 from . import task_counters
@@ -210,8 +211,9 @@ def forget_minutes(alias: str) -> None:
     """Delete the minutes that are older than a week."""
     old = Minute.objects.using(alias).filter(minute__lt=Ahead(-KEEP_MINUTES))
     # Read first: a DELETE takes the write lock of SQLite even if there is nothing to delete.
-    if old.exists():
-        old.delete()
+    with short_lock_waits(alias):
+        if old.exists():
+            old.delete()
 
 
 def add_all(alias: str, counts: Counts) -> None:

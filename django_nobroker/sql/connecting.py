@@ -20,7 +20,7 @@ CONNECTING = {"postgresql": {"connect_timeout": 5}, "mysql": {"connect_timeout":
 READING = {"mysql": {"read_timeout": 60}}
 # Lock timeouts, in seconds or milliseconds. A statement that times out is retried.
 SETTINGS = {
-    "mysql": "SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 5",
+    "mysql": "SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 1",
     "sqlite": "PRAGMA busy_timeout = 5000",
 }
 

@@ -1,4 +1,4 @@
-"""Lets work continue without a table that isn't migrated yet, or that the user can't access."""
+"""Lets work continue without a table that is locked, not migrated yet, or not accessible."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from django.db import Error, connections, transaction
 
+from . import dialect
 from .refusals import sqlstate
 
 
@@ -20,6 +21,17 @@ def is_inaccessible(error: Error) -> bool:
 def savepoint_if_atomic(alias: str) -> AbstractContextManager[None]:
     """Return a block whose failure leaves the caller's transaction usable, if there is one."""
     return nullcontext() if connections[alias].get_autocommit() else transaction.atomic(using=alias)
+
+
+def short_lock_waits(alias: str) -> AbstractContextManager[None]:
+    """Return a block in which a worker waits at most about a second for a locked table.
+
+    In the caller's transaction it does nothing, because the limit would outlast the block.
+    """
+    connection = connections[alias]
+    if not connection.get_autocommit():
+        return nullcontext()
+    return dialect(connection).short_lock_waits(connection)
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Any
 
 from .. import conf, sql
 from ..models import AttemptLog, Job, Step
-from ..sql.optional_tables import optional_table
+from ..sql.optional_tables import optional_table, savepoint_if_atomic, short_lock_waits
 from ..values import log_lines
 from ..values.redaction import Redactor
 from . import retention
@@ -18,8 +18,9 @@ def save(alias: str, rows: Sequence[dict[str, Any]]) -> None:
     """Insert or replace logs, and delete those between a job's first and last runs."""
     logs = AttemptLog.objects.using(alias)
     columns = ["attempt", "leased_at", "payload_checksum", "text"]
-    sql.upsert(logs, [AttemptLog(**row) for row in rows], key=["job", "fence"], update=columns)
-    retention.delete_middle_logs(alias, {(row["job"], row["fence"]) for row in rows})
+    with savepoint_if_atomic(alias), short_lock_waits(alias):
+        sql.upsert(logs, [AttemptLog(**row) for row in rows], key=["job", "fence"], update=columns)
+        retention.delete_middle_logs(alias, {(row["job"], row["fence"]) for row in rows})
 
 
 def payload_changed(job: Job, hide: Callable[[str], str]) -> None:

@@ -15,10 +15,11 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache, reduce
 from operator import or_
 
-from django.db import connections
+from django.db import Error, connections
 from django.db.models import Q
 
 from .. import log, sql
@@ -26,7 +27,7 @@ from ..clock import Ahead, monotonic
 from ..conf import QueueOptions
 from ..models import AttemptLog, Job, State
 from ..models.job import job_subquery
-from ..sql.optional_tables import optional_table
+from ..sql.optional_tables import optional_table, short_lock_waits
 from . import duplicates
 
 # Seconds for which a job that was cancelled while running is kept, so that its worker can find out.
@@ -104,7 +105,10 @@ def _delete_outlived(alias: str, past: list[tuple[State, Q]], ids: list[int]) ->
     deleted = dialect.change_locked(
         outlived, ids, lambda locked: dialect.delete(outlived, locked), skip_locked=True
     )
-    delete_logs(alias, ids)
+    if log.is_enabled():
+        # The search for orphans deletes them later, and reports the error if it lasts.
+        with suppress(Error), short_lock_waits(alias):
+            delete_logs(alias, ids)
     return deleted
 
 

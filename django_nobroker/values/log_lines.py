@@ -14,6 +14,8 @@ HALF = 32 * 1024
 # The bytes that a line takes in addition to its message.
 OVERHEAD = 32
 MAX_MESSAGE = 8000
+_NOT_IN_UTF8MB3 = re.compile(r"[\ud800-\udfff\U00010000-\U0010ffff]+")
+_NOT_IN_ASCII = re.compile(r"[^\x00-\x7f]+")
 _LAST_WORD = re.compile(r"""(?<=[\s"'])[^\s"']{1,1000}+\Z""")
 
 
@@ -74,9 +76,18 @@ def masked(lines: Iterable[Line], hide: Callable[[str], str]) -> list[Line]:
 
 
 def encode(lines: list[Line]) -> str:
-    """Return JSON that any database can store: NUL and lone surrogates become escapes."""
+    """Return JSON in which NUL, lone surrogates and what MySQL's `utf8` lacks are escaped."""
     text = json.dumps(lines, ensure_ascii=False, separators=(",", ":"))
-    return text.encode(errors="backslashreplace").decode()
+    return text if text.isascii() else _NOT_IN_UTF8MB3.sub(_escape, text)
+
+
+def in_ascii(encoded: str) -> str:
+    """Return the same JSON for a database with any encoding. It may be three times as large."""
+    return _NOT_IN_ASCII.sub(_escape, encoded)
+
+
+def _escape(found: re.Match[str]) -> str:
+    return json.dumps(found[0])[1:-1]
 
 
 def decode(text: str) -> list[Line]:

@@ -1,5 +1,6 @@
 """When logs are deleted, and what happens if they can't be saved."""
 
+import logging
 from contextlib import contextmanager, nullcontext
 from unittest import mock, skipUnless
 
@@ -137,6 +138,15 @@ class FailureTests(Quiet, TransactionTestCase):
         bench.make_due()
         bench.maintenance.tick()
         self.assertEqual(logged_jobs(), [job.pk for job in jobs[2:]])
+
+    def test_lines_that_arrive_during_a_save_are_saved_next(self):
+        job, bench, save = Queue().enqueue("last"), Bench(echo), logs.save
+        [claimed] = bench.claimer.claim()
+        claimed.log.append(0, logging.INFO, "first")
+        with mock.patch.object(logs, "save", lambda *args: (save(*args), attempt(claimed))):
+            bench.maintenance.logs.finish()
+        bench.maintenance.logs.finish()
+        self.assertEqual(messages(job), [["first", "last"]])
 
     @mock.patch.object(retention, "LOG_WINDOW", 1)
     def test_compact_deletes_all_orphans(self):

@@ -29,6 +29,8 @@ Result = TypeVar("Result")
 
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
+# Seconds of retries that are enough after a deadlock, but don't repeat a wait for a lock.
+BRIEFLY = 0.1
 # Errors of the statement, which another connection would not fix.
 STATEMENT_ERRORS = (IntegrityError, DataError, NotSupportedError)
 _last_break = -math.inf
@@ -41,6 +43,15 @@ def last_break() -> float:
 
 class Unreachable(Exception):
     """The database could not be used just now; the connection has been dropped."""
+
+
+class Refused(Exception):
+    """The database works, but one of its tables is locked or has refused a statement."""
+
+    def __init__(self, error: Exception, *, is_locked: bool) -> None:
+        super().__init__(refusals.reason(error))
+        self.error = error
+        self.is_locked = is_locked
 
 
 class WorkerConnection:
@@ -81,6 +92,27 @@ class WorkerConnection:
         with self._borrow():
             return self._run(work)
 
+    def run_optional(self, work: Callable[[], Result], retry_for: float = BRIEFLY) -> Result:
+        """Like `run`, for tables that jobs don't need. Raise Refused if the connection still works.
+
+        Conflicts are retried for `retry_for` seconds.
+        """
+
+        def attempt() -> Result:
+            connection = connections[self.alias]
+            try:
+                return retry_on_conflict(self.alias, work, tries=20, seconds=retry_for)
+            # A driver raises UnicodeError for a character that its encoding lacks.
+            except (Error, UnicodeError) as error:
+                dialect = sql.dialect(connection)
+                is_locked = isinstance(error, Error) and dialect.is_conflict(error)
+                is_broken = connection.connection is None or not connection.is_usable()
+                if is_broken or (is_locked and dialect.has_single_writer):
+                    raise
+                raise Refused(error, is_locked=is_locked) from error
+
+        return self.run(attempt)
+
     def close_spare(self) -> None:
         """Close this thread's own connection, if it is to use the shared one."""
         if connections[self.alias].connection is not None:
@@ -117,7 +149,7 @@ class WorkerConnection:
         return True
 
     def log_refusal(self, error: Exception) -> None:
-        """Log one of the STATEMENT_ERRORS, or count it if it is a repeat."""
+        """Log the error of a statement, or count it if it is a repeat."""
         reason = refusals.reason(error)
         message = f"{self.activity.capitalize()} failed: %s. Retrying."
         self._errors.log(message + reason, logging.ERROR, message, reason)
