@@ -18,7 +18,11 @@ __all__ = ["JobFilter", "JobLogHandler"]
 
 current: ContextVar[RunLog | None] = ContextVar("nobroker_log", default=None)
 _OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
+_TASK_LOGGERS = ("django.tasks", "django_tasks")
 _handlers: WeakSet[JobLogHandler] = WeakSet()
+# A record reaches the handlers of its logger and of all its parents, but is stored only once.
+_stored: WeakSet[logging.LogRecord] = WeakSet()
+_printed: WeakSet[logging.LogRecord] = WeakSet()
 
 
 class JobLogHandler(logging.Handler):
@@ -31,7 +35,7 @@ class JobLogHandler(logging.Handler):
     def handle(self, record: logging.LogRecord) -> bool:
         """Filter and emit a record, without a lock: a job may hang while it is formatted."""
         passed: object = self.filter(record)
-        if passed:
+        if passed and _is_new(record, _stored):
             self.emit(passed if isinstance(passed, logging.LogRecord) else record)
         self._print_if_unhandled(record)
         return bool(passed)
@@ -39,6 +43,9 @@ class JobLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Add a record to the log of the running job, if there is one."""
         if (log := current.get()) is None or log.job is None:
+            return
+        if record.funcName == "log_task_started" and record.name in _TASK_LOGGERS:
+            # Django's "state=RUNNING" would give every job a log.
             return
         try:
             message = str(self.format(record))
@@ -53,7 +60,10 @@ class JobLogHandler(logging.Handler):
         fallback = logging.lastResort
         if fallback is None or record.levelno < fallback.level:
             return
-        if not has_other_handlers(logging.getLogger(record.name)):
+        logger = logging.getLogger(record.name)
+        # As a sink of loguru, it is on no logger, and loguru prints the record.
+        is_unhandled = self in handlers_of(logger) and not has_other_handlers(logger)
+        if is_unhandled and _is_new(record, _printed):
             fallback.handle(record)
 
 
@@ -66,6 +76,12 @@ class JobFilter(logging.Filter):
         for name, value in ((log.attributes() if log else None) or _OUTSIDE_JOB).items():
             vars(record).setdefault(name, value)
         return True
+
+
+def _is_new(record: logging.LogRecord, seen: WeakSet[logging.LogRecord]) -> bool:
+    is_new = record not in seen
+    seen.add(record)
+    return is_new
 
 
 def is_enabled() -> bool:

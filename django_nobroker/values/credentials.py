@@ -57,7 +57,9 @@ _WORD = re.compile(r"[A-Za-z][a-z-]*")
 _SHORT_WORDS = "pwd|pass|jwt|auth"
 _SHORT_NAME = re.compile(rf"(?:(?<![A-Za-z])|(?<=[a-z])(?=[A-Z]))(?i:{_SHORT_WORDS})\]?\Z")
 # Names of query parameters that are secret if their value is long.
-_AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code")
+_AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code", "appid", "app_id", "app-id")
+# Names of query parameters that are always secret, unlike sort_key or cache_key.
+_KEY_PARAMETER = re.compile(r"(?:app|application|auth|licen[cs]e|subscription)[_.-]?key\Z")
 _SHORT, _LONG = 6, 16
 
 
@@ -151,7 +153,7 @@ def _parameters(
     while parameter := names.search(text, position):
         position, name = parameter.end(), parameter[1].lower()
         is_ambiguous = name in _AMBIGUOUS_NAMES
-        if not (is_ambiguous or is_secret(name, keys)):
+        if not (is_ambiguous or is_secret(name, keys) or _KEY_PARAMETER.search(name)):
             continue
         if found := values.match(text, position):
             position = found.end()

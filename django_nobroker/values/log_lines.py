@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import NamedTuple
 
-# The bytes that are kept of the first lines, and again of the last.
+# The bytes that are kept of the last lines, and again of all earlier ones.
 HALF = 32 * 1024
+# The bytes at the start of a log that are always kept.
+START_SIZE = 8 * 1024
+# The ranks of lines, from the least important.
+_OTHER, _WARNING, _ERROR, _START = range(4)
 # The bytes that a line takes in addition to its message.
 OVERHEAD = 32
 MAX_MESSAGE = 8000
 _NOT_IN_UTF8MB3 = re.compile(r"[\ud800-\udfff\U00010000-\U0010ffff]+")
 _NOT_IN_ASCII = re.compile(r"[^\x00-\x7f]+")
+# grep follows each color with ESC[K, and tput's reset includes ESC(B.
+_COLOR = re.compile(r"\x1b(?:\[[0-9;:]*+[mK]|\(B)")
 _LAST_WORD = re.compile(r"""(?<=[\s"'])[^\s"']{1,1000}+\Z""")
 
 
@@ -28,33 +36,71 @@ class Line(NamedTuple):
     dropped: int = 0
 
 
+class _Entry(NamedTuple):
+    number: int
+    line: Line
+    size: int
+    rank: int
+
+
 class Lines:
-    """Keeps the first and the last lines. Not thread-safe."""
+    """Keeps the last lines, and the most important of the earlier ones. Not thread-safe.
+
+    An earlier line can take the room of those with a lower rank. Within a rank, the oldest stay.
+    """
 
     def __init__(self) -> None:
-        self._first: list[Line] = []
-        self._last: deque[tuple[Line, int]] = deque()
-        self._first_size = self._last_size = self._dropped = 0
+        self._earlier: list[list[_Entry]] = [[] for _ in range(_START + 1)]
+        self._earlier_sizes = [0] * (_START + 1)
+        self._last: deque[_Entry] = deque()
+        self._count = self._total_size = self._last_size = 0
 
-    def append(self, line: Line) -> None:
-        """Add a line, and drop the oldest of the last lines that no longer fit."""
+    def append(self, line: Line, level: int) -> None:
+        """Add a line with this numeric level, and drop what no longer fits."""
         size = len(line.message.encode(errors="replace")) + OVERHEAD
-        if not self._last and self._first_size + size <= HALF:
-            self._first.append(line)
-            self._first_size += size
+        self._count += 1
+        self._total_size += size
+        rank = _START if self._total_size <= START_SIZE else _rank(level)
+        entry = _Entry(self._count, line, size, rank)
+        if self._total_size <= HALF:
+            self._keep_if_room(entry)
             return
-        self._last.append((line, size))
+        self._last.append(entry)
         self._last_size += size
         while self._last_size > HALF and len(self._last) > 1:
-            self._last_size -= self._last.popleft()[1]
-            self._dropped += 1
+            oldest = self._last.popleft()
+            self._last_size -= oldest.size
+            if oldest.rank != _OTHER:
+                self._keep_if_room(oldest)
+
+    def _keep_if_room(self, entry: _Entry) -> None:
+        sizes = self._earlier_sizes
+        if sum(sizes[entry.rank :]) + entry.size > HALF:
+            return
+        self._earlier[entry.rank].append(entry)
+        sizes[entry.rank] += entry.size
+        for rank in range(entry.rank):
+            while sum(sizes) > HALF and self._earlier[rank]:
+                sizes[rank] -= self._earlier[rank].pop().size
 
     def kept(self) -> list[Line]:
         """Return the lines in order."""
-        last = [line for line, _ in self._last.copy()]
-        if self._dropped:
-            last[0] = last[0]._replace(dropped=self._dropped)
-        return self._first + last
+        lines, previous = [], 0
+        for number, line, _, _ in sorted(chain(*self._earlier, self._last.copy())):
+            dropped, previous = number - previous - 1, number
+            lines.append(line._replace(dropped=dropped) if dropped else line)
+        return lines
+
+
+def _rank(level: int) -> int:
+    if level >= logging.ERROR:
+        return _ERROR
+    return _WARNING if level >= logging.WARNING else _OTHER
+
+
+def without_colors(message: str) -> str:
+    """Remove a terminal's color codes. Between a name and its value, they would defeat masking."""
+    return _COLOR.sub("", message)
 
 
 def shortened(message: str) -> str:
@@ -91,8 +137,8 @@ def _escape(found: re.Match[str]) -> str:
 
 
 def decode(text: str) -> list[Line]:
-    """Return the lines that `encode` was given."""
-    return [Line(*values) for values in json.loads(text)]
+    """Return the lines that `encode` was given, without the colors that older workers store."""
+    return masked((Line(*values) for values in json.loads(text)), without_colors)
 
 
 def checksum(payload_text: str) -> int:

@@ -44,7 +44,8 @@ class RunLog:
         if os.getpid() != self._buffer.pid:
             # The job has forked, perhaps while another thread held the lock.
             return
-        line = Line(round(timestamp, 3), logging.getLevelName(level), log_lines.shortened(message))
+        message = log_lines.shortened(log_lines.without_colors(message))
+        line = Line(round(timestamp, 3), logging.getLevelName(level), message)
         with self._buffer.lock:
             if (job := self.job) is None:
                 return
@@ -52,7 +53,7 @@ class RunLog:
                 self._lines, self._leased_at = Lines(), job.leased_at
             if self._checksum is None and job.holds("payload_text"):
                 self._checksum = log_lines.checksum(job.payload_text)
-            self._lines.append(line)
+            self._lines.append(line, level)
             self._buffer.changed.setdefault(self, monotonic())
 
     def flush(self) -> None:

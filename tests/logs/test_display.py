@@ -6,7 +6,8 @@ from django.test import TestCase
 from django.utils.html import escape
 
 from django_nobroker import Queue, Reject, Snooze, transitions
-from django_nobroker.values.log_lines import MAX_MESSAGE
+from django_nobroker.models import AttemptLog
+from django_nobroker.values.log_lines import MAX_MESSAGE, Line, encode
 from tests.support.admin.jobs import SCRIPT, page
 from tests.support.admin.users import staff
 from tests.support.commands import as_json, nobroker
@@ -58,6 +59,12 @@ class LayoutTests(DisplayCase):
         self.assertEqual(("run-1." in newer, "run-11." in newer), (False, True))
         self.assertEqual(("run-1." in older, "run-11." in older), (True, False))
 
+    def test_missing_runs_are_mentioned(self):
+        for runs in (5, 6):
+            job = ran(lambda job: logger.info("a") or 1 / 0, max_attempts=runs)
+            for output in self.outputs(job)[:2]:
+                self.assertEqual(output.count("the first two and the last three"), runs - 5)
+
     def test_dropped_lines_are_counted(self):
         html, text, _ = self.outputs(dead_after(*["x" * 992] * 70))
         self.assertIn("6 lines were dropped.", html)
@@ -100,6 +107,14 @@ class MaskingTests(DisplayCase):
         self.assertIn(f"Using {SECRET}", nobroker("show", job.pk, "--secrets"))
         self.client.force_login(staff("view_job", "unmask_job", name="trusted"))
         self.assertIn(f"Using {SECRET}", self.html(job))
+
+    def test_colors_are_removed_and_hide_no_secret(self):
+        text = "\x1b[36mapi_key\x1b(B\x1b[m=\x1b[38;5;1m\x1b[Kkvwy0123456789abcdef\x1b[0m"
+        self.assert_masked(job := dead_after(text), "api_key=●●●●●●")
+        self.assertNotIn("u001b", AttemptLog.objects.get().text)
+        # As an older worker stores it.
+        AttemptLog.objects.update(text=encode([Line(0, "INFO", text)]))
+        self.assert_masked(job, "api_key=●●●●●●")
 
     def test_cut_reveals_no_part_of_a_secret(self):
         secret, rest = "zqxj kvwy\nzqxj", " ." * MAX_MESSAGE

@@ -3,6 +3,7 @@
 import logging
 import tracemalloc
 from contextvars import copy_context
+from itertools import combinations, pairwise
 from unittest import mock
 
 from django.contrib.auth.models import Group
@@ -11,7 +12,7 @@ from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue, Snooze, policy
-from django_nobroker.log import JobFilter
+from django_nobroker.log import JobFilter, JobLogHandler
 from django_nobroker.models import AttemptLog
 from django_nobroker.reports.jobs.logs import logs_of
 from django_nobroker.testing import run_due
@@ -84,6 +85,42 @@ class HandlerTests(Quiet, TestCase):
         self.assertEqual((log.lines[0].dropped_before, expected), (0, 5000))
         self.assertAlmostEqual(len(AttemptLog.objects.get().text.encode()), 64_000, delta=3000)
         self.assertLess(self.peak, 1_000_000)
+
+    def test_long_log_keeps_its_errors_and_then_its_warnings(self):
+        def handler(job):
+            usual, rare = job.payload
+            for number in range(2000):
+                logger.log(rare if number % 400 == 0 else usual, "%s %s", number, "x" * 100)
+
+        for levels in combinations([logging.INFO, logging.WARNING, logging.ERROR], 2):
+            with self.subTest(levels):
+                [log] = logs_of(ran(handler, list(levels)), with_secrets=True)
+                numbers = [int(line.message.split()[0]) for line in log.lines]
+                self.assertLess({1, 400, 800, 1200, 1600, 1999}, set(numbers))
+                gaps = [after - before - 1 for before, after in pairwise([-1, *numbers])]
+                self.assertEqual([line.dropped_before for line in log.lines], gaps)
+                self.assertLess(len(numbers), 500)
+
+    def test_flood_of_errors_leaves_the_start_and_the_end(self):
+        def handler(job):
+            logger.info("start")
+            for _ in range(2000):
+                logger.error("x")
+            logger.info("end")
+
+        [lines] = messages(ran(handler))
+        self.assertEqual((lines[0], lines[-1]), ("start", "end"))
+        self.assertLess(len(lines), 2000)
+
+    def test_record_that_reaches_two_handlers_is_stored_and_printed_once(self):
+        child = logger.getChild("child")
+        for second in (self.handler, JobLogHandler()):
+            with (
+                mock.patch.object(child, "handlers", [second]),
+                mock.patch.object(logging, "lastResort", level=logging.WARNING) as fallback,
+            ):
+                job = ran(lambda job: [child.warning("again") for _ in range(2)])
+            self.assertEqual((messages(job), fallback.handle.call_count), ([["again"] * 2], 2))
 
     def test_long_message_keeps_its_start_and_its_last_lines(self):
         [[text]] = messages(ran(lambda job: logger.info("x" * 5_000_000 + "\nThe end")))

@@ -113,6 +113,11 @@ LONG = {
     "postgres://ann:p@ss#w+rd@db": "postgres://ann:*@db",
     "sqs://KEYID:ab/cd+ef@queue": "sqs://KEYID:*@queue",
     "https://abc_0123456789abcdefghij@example.org/": "https://*@example.org/",
+    "https://a.example/?APPID=0123456789abcdef&q=1": "https://a.example/?APPID=*&q=1",
+    "https://a.example/?app_key=k3y&q=1": "https://a.example/?app_key=*&q=1",
+    "https://a.example/?authKey=0a-1b:fx&q=1": "https://a.example/?authKey=*&q=1",
+    "https://a.example/?license_key=AB-12&q=1": "https://a.example/?license_key=*&q=1",
+    "https://a.example/?subscription-key=k3y&q=1": "https://a.example/?subscription-key=*&q=1",
     "https://maps.example/?key=0123456789abcdef": "https://maps.example/?key=*",
     "https://chat.example/services/T01/B02/0123456789abcdefghij": (
         "https://chat.example/services/T01/B02/*"
@@ -144,6 +149,7 @@ class EmbeddedSecretTests(SimpleTestCase):
             "http://localhost:8000/@ann",
             "http://[::1]:8000/ann@example.org",
             "ssh://git@example.org/shop.git",
+            "https://example.org/?appid=440&sort_key=0123456789abcdef",
             "https://example.org/?code=DE&key=name&max_tokens=4096&token=",
             "https://example.org/?token={token}",
             "Bearer authentication is required.",

@@ -229,6 +229,7 @@ def _history_context(
     return {
         **_error_context(job, texts, text_url, stop if stop and stop.traceback else None),
         "timeline": timeline(job, job.now, texts, text_url, before, logs),
+        "has_log_gap": any(one.follows_gap for one in logs),
         "is_live": is_live,
     }
 

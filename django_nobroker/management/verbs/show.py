@@ -91,6 +91,7 @@ def described(job: Any, texts: JobTexts, details: list[Fact]) -> dict[str, Any]:
                 "started_at": log.started_at,
                 "lines": [line._asdict() for line in log.lines],
                 "note": log.note,
+                "follows_gap": log.follows_gap,
             }
             for log in logs_of(job, with_secrets=not texts.keys)
         ],
@@ -143,6 +144,9 @@ def history_lines(known: dict[str, Any]) -> Iterator[str]:
 
 def log_block(log: dict[str, Any]) -> Iterator[str]:
     """Yield a log. The further lines of a message are indented, so they can't imitate a record."""
+    if log["follows_gap"]:
+        yield "The logs of some runs are missing: only the first two and the last three are kept."
+        yield ""
     yield f"Log of attempt {log['attempt']}"
     if log["note"]:
         yield f"  {log['note']} Use --secrets to see it."

@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 from ...models import AttemptLog, Job
 from ...output.texts import JobTexts
 from ...sql.optional_tables import optional_table
+from ...transitions.retention import FIRST_RUNS, LAST_RUNS
 from ...values import log_lines
 
 
@@ -30,6 +31,8 @@ class Log(NamedTuple):
     started_at: datetime
     lines: list[LogLine]
     note: str
+    # Whether the runs just before this one are missing because the job has run too often.
+    follows_gap: bool = False
 
 
 def logs_of(job: Job, *, with_secrets: bool) -> list[Log]:
@@ -45,11 +48,16 @@ def logs_of(job: Job, *, with_secrets: bool) -> list[Log]:
         return []
     texts = JobTexts(job, with_secrets=with_secrets).for_logs()
     maskable = None, log_lines.checksum(job.payload_text)
-    return [
+    logs = [
         _log(row, texts if with_secrets or row.payload_checksum in maskable else None)
         for row in rows
         if row.leased_at >= job.created_at
     ]
+    if len(logs) >= FIRST_RUNS + LAST_RUNS:
+        before, after = logs[FIRST_RUNS - 1 : FIRST_RUNS + 1]
+        # Each run adds two to the fence.
+        logs[FIRST_RUNS] = after._replace(follows_gap=after.fence - before.fence >= 4)
+    return logs
 
 
 def _log(row: AttemptLog, texts: JobTexts | None) -> Log:
