@@ -105,17 +105,18 @@ def _sections(pages: JobListAdmin, request: HttpRequest, checked: health.Health)
         "workers": None if workers is None else _workers(workers),
     }
     if bar.visible(QueueControl, "queuecontrol_changelist") is not None:
-        queues = stats.queues(alias)
+        facts = health.Facts(alias, depth=health.Depth.QUEUE_LIST)
+        queues, found = facts.queues(), checked.findings
         if workers is None or workers.query.where or jobs.query.where:
             # The whole check names more jobs and workers than the list of queues does.
-            checked = health.of_queues(alias, queues, periodic=True)
+            found = health.find(facts)
         rows += findings.of_failing_queues(queues)
         rows += [
             findings.of_backlog(queue, is_stalled=queue.queue in checked.stalled)
             for queue in filter(backlogs.has_backlog, queues)
         ]
         context |= _activity(findings, _period(findings, rows, queues))
-        context["health"] = with_links(pages, checked)
+        context["health"] = with_links(pages, found)
     return {**context, "findings": rows}
 
 

@@ -20,6 +20,7 @@ from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, QueueControl
 from ..reports import figures, health
 from ..reports.access import may
+from ..reports.health import sentences
 from ..reports.statistics import activity, periods, stats
 from . import databases, journal
 from .display import cells
@@ -60,13 +61,13 @@ class QueueControlAdmin(BaseAdmin):
     ) -> HttpResponse:
         """Show all queues."""
         self.check_access(request)
-        alias = databases.current()
-        queues = stats.queues(alias)
+        facts = health.Facts(databases.current(), depth=health.Depth.QUEUE_LIST)
+        queues = facts.queues()
         keys = (self.address("gates", model="job"), _("Keys and batches"))
         context = {
             "title": _("Queues"),
             "rows": [QueueRow(one) for one in queues],
-            "health": with_links(self, health.of_queues(alias, queues, periodic=True)),
+            "health": with_links(self, health.find(facts)),
             # A site without KeyAdmin has no other link to them.
             "tools": [] if self.admin_site.is_registered(KeyControl) else [keys],
         }
@@ -85,7 +86,8 @@ class QueueControlAdmin(BaseAdmin):
         self.check_access(request)
         name = self._named(object_id)
         alias = databases.current()
-        found = [one for one in stats.queues(alias) if one.queue == name]
+        facts = health.Facts(alias, depth=health.Depth.QUEUE_PAGE)
+        found = [one for one in facts.queues() if one.queue == name]
         queue = found[0] if found else stats.QueueOverview(name)
         hour = queue.hour or activity.of_queue(alias, name, periods.HOUR)
         day = activity.of_queue(alias, name, periods.DAY_IN_QUARTER_HOURS)
@@ -93,7 +95,7 @@ class QueueControlAdmin(BaseAdmin):
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
-            "health": with_links(self, health.of_queues(alias, found)),
+            "health": with_links(self, health.find(facts, name)),
             "is_known": bool(found),
             "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }
@@ -166,9 +168,13 @@ class QueueControlAdmin(BaseAdmin):
         return self.render(request, template, {**given, **context})
 
 
-def with_links(pages: BaseAdmin, found: health.Health) -> health.Health:
+def with_links(pages: BaseAdmin, found: list[health.Finding]) -> dict[str, Any]:
     """Turn the jobs that the findings name into links."""
     url_of = partial(pages.address, "change", model="job")
-    for texts in (found.problems, found.warnings):
-        texts[:] = [cells.with_job_links(text, url_of) for text in texts]
-    return found
+    return {
+        f"{level}s": [
+            cells.with_job_links(text, url_of)
+            for text in sentences.messages(found, level, databases.current())
+        ]
+        for level in health.Level
+    }

@@ -7,17 +7,19 @@ where nothing is deleted, so they never fall.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import chain
 from typing import Any
 
 from django.db.models import Sum
 
 from .. import sql
-from ..models import QueueControl, Schedule, State, TaskTotal, Total, WorkerProcess
+from ..models import Schedule, State, TaskTotal, Total, WorkerProcess
 from ..sql import formats
 from ..values.task_counts import SUMS
-from . import health, schedules
-from .health import stalls
-from .presence import Presence
+from . import schedules
+from .health import Depth, Facts, stalls
+from .health.jobs import dead_blockers
+from .health.queues import expired_leases, unadmitted
 from .statistics import stats
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -51,20 +53,18 @@ Sample = tuple[str, float]
 
 def text(alias: str) -> str:
     """Return all metrics. Their cost does not grow with the number of finished jobs."""
-    waiting = stats.waiting(alias, MOST)
+    facts = Facts(alias, MOST, Depth.PROBE)
+    waiting = facts.waiting
     states = {
         "ready": {queue: jobs.due for queue, jobs in waiting.items()},
         "delayed": {queue: jobs.delayed for queue, jobs in waiting.items()},
         "blocked": {queue: jobs.blocked for queue, jobs in waiting.items()},
-        "leased": sql.by_queue(alias, State.LEASED),
+        "leased": {queue: one["leased"] for queue, one in facts.leases.items()},
         "dead": sql.by_queue(alias, State.DEAD),
     }
-    paused = dict.fromkeys(QueueControl.objects.using(alias).values_list("queue", flat=True), 1)
-    blocked = [queue for queue, jobs in waiting.items() if jobs.blocked and queue not in paused]
-    presence = Presence(alias)
     totals = _totals(alias)
     scheduled = Schedule.objects.using(alias).values_list("queue", flat=True).distinct()
-    queues = _with_series(totals, [*states.values(), paused, scheduled])
+    queues = _with_series(totals, [*states.values(), facts.controls, scheduled])
     return "".join(
         [
             _family(
@@ -77,52 +77,48 @@ def text(alias: str) -> str:
                     for labels, count in _samples(counts, queues)
                 ),
             ),
-            *_queue_gauges(presence, queues, waiting, paused),
+            *_queue_gauges(facts, queues),
             *_workers(alias),
-            *_project_gauges(presence, blocked),
+            *_project_gauges(facts),
             *_counters(totals, queues),
             *_task_counters(alias),
         ]
     )
 
 
-def _queue_gauges(
-    presence: Presence,
-    queues: list[str],
-    waiting: Mapping[str, stats.Waiting],
-    paused: Mapping[str, int],
-) -> Iterable[str]:
-    found = stalls.find(presence, waiting)
+def _queue_gauges(facts: Facts, queues: list[str]) -> Iterable[str]:
+    presence, waiting = facts.presence, facts.waiting
+    absent = stalls.without_worker(presence, facts.heads)
     gauges: dict[str, tuple[str, Mapping[str, float]]] = {
         "nobroker_oldest_due_seconds": (
             "How long the oldest due job has been waiting; 0 if none is due.",
             {queue: max(jobs.seconds or 0.0, 0.0) for queue, jobs in waiting.items()},
         ),
-        "nobroker_queue_paused": ("1 if the queue is paused.", paused),
+        "nobroker_queue_paused": ("1 if the queue is paused.", dict.fromkeys(facts.controls, 1)),
         "nobroker_queue_workers": (
             "Running workers that serve the queue.",
             {queue: presence.count(queue) for queue in queues},
         ),
         "nobroker_queue_unserved": (
             "1 if jobs are due and no worker has served the queue for WORKER_GRACE.",
-            dict.fromkeys(found.unserved, 1),
+            {queue: 1 for queue, is_overdue in absent.items() if is_overdue},
         ),
         "nobroker_queue_stalled": (
             "1 if jobs are due and none has started, progressed or finished for MAX_WAIT.",
-            dict.fromkeys(found.stalled, 1),
+            dict.fromkeys(facts.stalled, 1),
         ),
         "nobroker_queue_lease_expired": (
             "1 if the queue has an expired lease that no worker has recovered.",
-            dict.fromkeys(found.expired, 1),
+            {one.queue: 1 for one in expired_leases(facts)},
         ),
     }
     for name, (description, values) in gauges.items():
         yield _family(name, "gauge", description, _samples(values, queues, max))
 
 
-def _project_gauges(presence: Presence, blocked: Collection[str]) -> Iterable[str]:
-    alias = presence.alias
-    late, skipping = schedules.late_and_skipping(presence)
+def _project_gauges(facts: Facts) -> Iterable[str]:
+    alias = facts.alias
+    late, skipping = schedules.late_and_skipping(facts.presence)
     gauges = {
         "nobroker_periodic_late": ("Periodic jobs that are overdue.", len(late)),
         "nobroker_periodic_skipping": (
@@ -135,7 +131,7 @@ def _project_gauges(presence: Presence, blocked: Collection[str]) -> Iterable[st
         ),
         "nobroker_blocked_stuck": (
             "1 if blocked jobs wait for a dead or hung job, or no worker admits them.",
-            int(health.has_stuck_jobs(presence, blocked)),
+            int(any(chain(dead_blockers(facts), facts.hung.holders, unadmitted(facts)))),
         ),
         "nobroker_other_environment": (
             "1 if the database belongs to another ENVIRONMENT, so no jobs run.",

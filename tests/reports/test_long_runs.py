@@ -12,7 +12,6 @@ from django.test import TestCase, override_settings
 from django_nobroker import Job, Queue, policy
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.reports import health
-from django_nobroker.reports.statistics import stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import HOUR, alter
 
@@ -42,8 +41,8 @@ class LongRunTests(TestCase):
         alter(Queue("mail").lease_one(), **held | columns)
         found = health.check("default")
         self.assertEqual(found.problems, [])
-        shown = health.of_queues("default", stats.queues("default"))
-        self.assertEqual(shown.warnings, found.warnings)
+        shown = health.find(health.Facts("default", depth=health.Depth.QUEUE_PAGE), "mail")
+        self.assertEqual(shown, found.findings)
         return " ".join(found.warnings)
 
     def test_long_run_is_a_warning_even_if_its_task_is_unknown_here(self):

@@ -15,7 +15,7 @@ from tests.support.rows import alter
 
 class QueuesTests(TestCase):
     def seen(self):
-        return {one.queue: one for one in stats.queues("default")}
+        return {one.queue: one for one in stats.Snapshot("default").queues()}
 
     @override_settings(NOBROKER={"QUEUES": {"unused": {}}})
     def test_overview_lists_every_known_queue(self):
@@ -70,12 +70,12 @@ class QueuesTests(TestCase):
         for number in range(20):
             Queue(f"q{number}").enqueue(1)
         with self.assertNumQueries(7):
-            stats.queues("default")
+            stats.Snapshot("default").queues()
 
 
 class WaitReasonTests(TestCase):
     def hindrances(self):
-        [queue] = stats.queues("default")
+        [queue] = stats.Snapshot("default").queues()
         return list(queue.hindrances)
 
     def test_only_workers_with_a_recent_heartbeat_count(self):

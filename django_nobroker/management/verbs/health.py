@@ -12,6 +12,7 @@ from django.core.management.base import CommandError
 
 from django_nobroker.management.base import NOT_DONE, Verb, cell, plain
 from django_nobroker.reports import figures, health
+from django_nobroker.reports.health.sentences import job_names
 from django_nobroker.tasks.databases import job_databases
 
 # Labels for the lists of queues and periodic jobs in a report, and for those of job IDs.
@@ -68,7 +69,7 @@ def lines(known: dict[str, Any]) -> Iterator[str]:
             yield f"{label}: {cell(known[name])}"
     for name, label in JOB_LABELS.items():
         if known[name]:
-            yield f"{label}: {', '.join(health.job_names(known[name]))}"
+            yield f"{label}: {', '.join(job_names(known[name]))}"
     yield from (f"Warning: {warning}" for warning in known["warnings"])
 
 

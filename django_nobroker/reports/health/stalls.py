@@ -1,4 +1,4 @@
-"""Finds queues that make no progress, or in which nothing succeeds, whatever the cause.
+"""Finds queues that make no progress, whatever the cause.
 
 The health check, the metrics and the admin all use this. Progress is read from the tables, so it
 counts whether it was made by a worker, an HTTP client or plain SQL.
@@ -7,48 +7,28 @@ counts whether it was made by a worker, an HTTP client or plain SQL.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db import connections
 from django.db.models import Max, Min
 
-from ... import sql
-from ...clock import Ahead, Now
+from ...clock import Now
 from ...conf import current
 from ...indexes import WrittenOut
-from ...models import GONE_AFTER, Attempt, Job, Minute, QueueControl, State
+from ...models import GONE_AFTER, Attempt, Job, Minute, State
 from ...models.job import job_subquery
 from ...transitions.moves import EXPIRED
 from ..presence import Presence
-from ..statistics.activity import Activity, total
 from ..statistics.stats import Waiting
 
 # Finished jobs and failed attempts have no index by queue, so only the latest N are searched.
 RECENT_ROWS = 5000
-# A queue is failing if this many jobs have failed since its last success, within these seconds.
-FAILING_JOBS = 3
-FAILING_WITHIN = 3600
 # The times at which a running job showed that it isn't hung.
 SIGNS_OF_LIFE = ("leased_at", "progress_at", "steps__saved_at")
 # Queue names, each with a time at which it made progress.
 Progress = Iterable[tuple[str, datetime]]
-
-
-class Stalls(NamedTuple):
-    """The unpaused queues that need attention."""
-
-    # No progress for MAX_WAIT. Maps each queue to the ID of the job that has waited longest.
-    stalled: dict[str, int]
-    # Jobs are due, no worker serves the queue, and no other program is working through it. The
-    # queue is `awaiting` a worker until WORKER_GRACE has passed, and `unserved` from then on.
-    unserved: set[str]
-    awaiting: set[str]
-    # A lease has expired, and should have been recovered by now.
-    expired: set[str]
 
 
 class Head(NamedTuple):
@@ -60,11 +40,9 @@ class Head(NamedTuple):
     can_expire: bool
 
 
-def find(presence: Presence, waiting: Mapping[str, Waiting]) -> Stalls:
-    """Return the stalls, given the result of `stats.waiting()`."""
+def without_worker(presence: Presence, heads: Mapping[str, Head]) -> dict[str, bool]:
+    """Return the queues that nothing is working through, and whether WORKER_GRACE has passed."""
     alias = presence.alias
-    paused = set(QueueControl.objects.using(alias).values_list("queue", flat=True))
-    heads = heads_of(alias, (waiting[name] for name in waiting.keys() - paused))
     recently = {
         queue: max(head.since, head.now - timedelta(seconds=GONE_AFTER))
         for queue, head in heads.items()
@@ -76,16 +54,14 @@ def find(presence: Presence, waiting: Mapping[str, Waiting]) -> Stalls:
         for queue in abandoned
     }
     unserved = _idle(alias, {name: at for name, at in cutoffs.items() if heads[name].since <= at})
-    return Stalls(
-        stalled=stalled(presence, heads),
-        unserved=unserved,
-        awaiting=abandoned - unserved,
-        expired=set(with_expired_leases(presence)) - paused,
-    )
+    return {queue: queue in unserved for queue in abandoned}
 
 
 def stalled(presence: Presence, heads: Mapping[str, Head], known: Progress = ()) -> dict[str, int]:
-    """Return `Stalls.stalled`. `known` is progress that the caller has already read."""
+    """Return the queues without progress for MAX_WAIT, each with the ID of its first job.
+
+    `known` is progress that the caller has already read.
+    """
     alias, overdue = presence.alias, {}
     for queue, head in heads.items():
         options = current().options(queue)
@@ -182,88 +158,3 @@ def with_expired_leases(presence: Presence) -> Iterator[str]:
             grace = options.tolerated_absence
         if (now - since).total_seconds() >= grace:
             yield queue
-
-
-def failing(alias: str, done: Progress | None = None) -> dict[str, int | None]:
-    """Return the queues in which jobs run but none succeeds, each with the job that failed last.
-
-    A single dead job counts if nothing else in its queue has succeeded within FAILING_WITHIN.
-    The job is None if KEEP_DEAD has already deleted it. `done` is the minutes of the last hour in
-    which jobs succeeded, oldest first, if the caller has already read them.
-    """
-    failures = _unresolved_failures(alias)
-    deleted = _deleted_deaths(alias)
-    successes = _last_successes(alias, done) if failures or deleted else {}
-    found: dict[str, int | None] = {}
-    for queue, minutes in deleted.items():
-        success = successes.get(queue)
-        if success is None or sum(n for time, n in minutes if time >= success) >= FAILING_JOBS:
-            found[queue] = None
-    for queue, failed in failures.items():
-        success = successes.get(queue)
-        jobs = {pk: state for pk, state, time in failed if success is None or time > success}
-        if len(jobs) >= FAILING_JOBS or (success is None and State.DEAD in jobs.values()):
-            found[queue] = failed[-1][0]
-    return found
-
-
-def may_be_failing(hour: Sequence[Activity]) -> bool:
-    """Return whether a queue's last hour needs `failing`. Not if it has just finished a job."""
-    done = [place for place, step in enumerate(hour) if step.done]
-    if not done:
-        return any(step.failed for step in hour)
-    return done[-1] < len(hour) - 2 and total(hour[done[-1] :]).failed >= FAILING_JOBS
-
-
-def _unresolved_failures(alias: str) -> dict[str, list[Any]]:
-    """Return the job, its state and the time of recent failed attempts by queue, oldest first."""
-    attempts = Attempt.objects.using(alias)
-    latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
-    recent = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=Ahead(-FAILING_WITHIN))
-    rows: list[Any] = list(recent.order_by("pk").values_list("job", "ended_at"))
-    if not rows:
-        return {}
-    # Not a join, which outdated statistics can make quadratic.
-    connection, columns = connections[alias], ("id", "queue", "state", "attempts")
-    jobs = sql.dialect(connection).read_jobs(connection, columns, {pk for pk, _ in rows})
-    # A job that was requeued or interrupted has no attempts.
-    unresolved = {
-        pk: (queue, state)
-        for pk, queue, state, used in jobs
-        if state == State.DEAD or (state == State.READY and used)
-    }
-    failures = defaultdict(list)
-    for pk, time in rows:
-        if pk in unresolved:
-            queue, state = unresolved[pk]
-            failures[queue].append((pk, state, time))
-    return failures
-
-
-def _deleted_deaths(alias: str) -> dict[str, list[tuple[datetime, int]]]:
-    """Return the recent deaths per minute of the queues that don't keep their dead jobs so long."""
-    settings = current()
-    if all(one.keep_dead is None for one in (settings.defaults, *settings.queues.values())):
-        return {}
-    found = defaultdict(list)
-    minutes = Minute.objects.using(alias).filter(minute__gt=Ahead(-FAILING_WITHIN), dead__gt=0)
-    for queue, minute, dead in minutes.values_list("queue", "minute", "dead"):
-        if (seconds := settings.options(queue).keep_dead) is not None and seconds < FAILING_WITHIN:
-            found[queue].append((minute, dead))
-    return found
-
-
-def _last_successes(alias: str, minutes: Progress | None) -> dict[str, datetime]:
-    """Return when a job of each queue last succeeded, if that was within FAILING_WITHIN."""
-    since = Ahead(-FAILING_WITHIN)
-    done: Any = Job.objects.using(alias).settled(State.DONE).filter(finished_at__gt=since)
-    rows = done.order_by("-finished_at").values_list("queue", "finished_at")[:RECENT_ROWS]
-    found = dict(reversed(list(rows)))
-    # The counters cover the jobs that are deleted already, but only by the minute.
-    if minutes is None:
-        counted = Minute.objects.using(alias).filter(minute__gt=since, done__gt=0)
-        minutes = counted.values_list("queue").annotate(Max("minute"))
-    for queue, minute in dict(minutes).items():
-        if queue not in found or found[queue] < minute:
-            found[queue] = minute + timedelta(minutes=1)
-    return found

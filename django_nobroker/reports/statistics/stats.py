@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import cached_property
 from itertools import chain
 from typing import Any, Literal, NamedTuple
 
@@ -129,8 +130,10 @@ def unknown_queues(alias: str, names: Sequence[str]) -> list[str]:
 
 def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:
     """Count the ready jobs of each queue, up to `most` in each lane."""
-    connection = connections[alias]
-    lanes = sql.dialect(connection).lanes(connection)
+    return Snapshot(alias, most).waiting
+
+
+def _waiting(alias: str, lanes: Sequence[sql.Lane], most: int) -> dict[str, Waiting]:
     found: dict[str, Waiting] = {}
     for lane, count in zip(lanes, sql.in_lanes(alias, lanes, most + 1), strict=True):
         before = found.get(lane.queue, Waiting())
@@ -154,20 +157,19 @@ def hindrances(
 ) -> dict[str, list[QueueWaitReason]]:
     """Return what keeps the ready jobs of each queue from running, if anything."""
     presence = Presence(alias)
-    found = {}
-    for queue, jobs in waiting.items():
-        is_handled = not current().lacks_handler(queue)
-        found[queue] = [
-            hindrance
-            for hindrance, is_so in (
-                (QueueWaitReason.PAUSED, queue in paused),
-                (QueueWaitReason.UNSERVED, not presence.count(queue)),
-                (QueueWaitReason.STOPPING, presence.all_are_stopping(queue)),
-                (QueueWaitReason.UNHANDLED, jobs.needs_handler and not is_handled),
-            )
-            if is_so
-        ]
-    return found
+    return {queue: _hindrances(presence, queue, jobs, paused) for queue, jobs in waiting.items()}
+
+
+def _hindrances(
+    presence: Presence, queue: str, jobs: Waiting, paused: Collection[str]
+) -> list[QueueWaitReason]:
+    reasons = {
+        QueueWaitReason.PAUSED: queue in paused,
+        QueueWaitReason.UNSERVED: not presence.count(queue),
+        QueueWaitReason.STOPPING: presence.all_are_stopping(queue),
+        QueueWaitReason.UNHANDLED: jobs.needs_handler and current().lacks_handler(queue),
+    }
+    return [reason for reason, applies in reasons.items() if applies]
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,31 +207,66 @@ class Holding:
     until: datetime | None = None
 
 
-def queues(alias: str) -> list[QueueOverview]:
-    """Return every queue that has settings, recent activity, or jobs that are not done."""
-    ready = waiting(alias, MOST)
-    leased = _leases(alias)
-    dead = sql.by_queue(alias, State.DEAD)
-    controls = {control.queue: control for control in QueueControl.objects.using(alias)}
-    hindered = hindrances(alias, ready, controls)
-    hours = activity.of_all(alias, periods.HOUR)
-    names = {*ready, *leased, *dead, *controls, *hours, *current().queues}
-    return [
-        QueueOverview(
+@dataclass
+class Snapshot:
+    """The queues of one database. Each part is read once, on first use."""
+
+    alias: str
+    # Up to N waiting jobs are counted in each lane. The default is MOST.
+    most: int | None = None
+
+    @cached_property
+    def presence(self) -> Presence:
+        """The running workers."""
+        return Presence(self.alias)
+
+    @cached_property
+    def lanes(self) -> Sequence[sql.Lane]:
+        """The lanes that have ready jobs."""
+        connection = connections[self.alias]
+        return sql.dialect(connection).lanes(connection)
+
+    @cached_property
+    def waiting(self) -> dict[str, Waiting]:
+        """The ready jobs of each queue."""
+        return _waiting(self.alias, self.lanes, self.most or MOST)
+
+    @cached_property
+    def leases(self) -> dict[str, dict[str, Any]]:
+        """The fields of QueueOverview that describe running jobs, by queue."""
+        return _leases(self.alias)
+
+    @cached_property
+    def controls(self) -> dict[str, QueueControl]:
+        """The paused queues."""
+        return {control.queue: control for control in QueueControl.objects.using(self.alias)}
+
+    @cached_property
+    def hours(self) -> dict[str, list[Activity]]:
+        """The last hour of each queue that had any activity."""
+        return activity.of_all(self.alias, periods.HOUR)
+
+    def queue(self, name: str, dead: int = 0) -> QueueOverview:
+        """Return one queue. Counting its dead letters is left to the caller."""
+        jobs = self.waiting.get(name)
+        return QueueOverview(
             name,
-            ready.get(name, Waiting()),
-            dead=dead.get(name, 0),
-            control=controls.get(name),
-            hindrances=hindered.get(name, ()),
-            hour=hours.get(name, ()),
-            **leased.get(name, {}),
+            jobs or Waiting(),
+            dead=dead,
+            control=self.controls.get(name),
+            hindrances=_hindrances(self.presence, name, jobs, self.controls) if jobs else (),
+            hour=self.hours.get(name, ()),
+            **self.leases.get(name, {}),
         )
-        for name in sorted(names)
-    ]
+
+    def queues(self) -> list[QueueOverview]:
+        """Return every queue that has settings, recent activity, or jobs that are not done."""
+        dead = sql.by_queue(self.alias, State.DEAD)
+        names = {*self.waiting, *self.leases, *dead, *self.controls, *self.hours, *current().queues}
+        return [self.queue(name, dead.get(name, 0)) for name in sorted(names)]
 
 
 def _leases(alias: str) -> dict[str, dict[str, Any]]:
-    """Return the fields of QueueOverview that describe running jobs, by queue."""
     jobs: Any = Job.objects.using(alias).filter(WrittenOut("state", (State.LEASED,))).order_by()
     rows = jobs.values_list("queue").annotate(
         Count("pk"), Min("leased_at"), Max("leased_at"), Min("lease_expires_at"), now=Max(Now())

@@ -1,0 +1,72 @@
+"""What the health check can find, as data without any wording."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum, StrEnum
+from typing import Any
+
+
+class Level(StrEnum):
+    """A problem fails the check. Somebody should look at a warning."""
+
+    PROBLEM = "problem"
+    WARNING = "warning"
+
+
+class Kind(Enum):
+    """The kinds of findings, in the order in which they are shown."""
+
+    def __init__(self, key: str, level: Level, about: str) -> None:
+        self.key, self.level, self.about = key, level, about
+
+    ORM_CACHE = "orm_cache", Level.PROBLEM, "database"
+    NO_CONNECTIONS = "no_connections", Level.PROBLEM, "worker"
+    NO_HTTP_WORKER = "no_http_worker", Level.PROBLEM, "queue"
+    NO_WORKER = "no_worker", Level.PROBLEM, "queue"
+    STALLED = "stalled", Level.PROBLEM, "queue"
+    LOCKED_TOO_LONG = "locked_too_long", Level.PROBLEM, "queue"
+    EXPIRED_LEASE = "expired_lease", Level.PROBLEM, "queue"
+    DEAD_BLOCKER = "dead_blocker", Level.PROBLEM, "job"
+    HUNG_HOLDER = "hung_holder", Level.PROBLEM, "job"
+    UNADMITTED = "unadmitted", Level.PROBLEM, "queue"
+    LATE = "late", Level.PROBLEM, "schedule"
+    SKIPPING = "skipping", Level.PROBLEM, "schedule"
+    PERIODIC_CONFLICT = "periodic_conflict", Level.PROBLEM, "database"
+    UNSCHEDULED = "unscheduled", Level.PROBLEM, "schedule"
+    INTEGRATION = "integration", Level.PROBLEM, "database"
+    UNUSABLE = "unusable", Level.PROBLEM, "database"
+    OTHER_ENVIRONMENT = "other_environment", Level.PROBLEM, "database"
+    FEW_CONNECTIONS = "few_connections", Level.WARNING, "worker"
+    AWAITING_WORKER = "awaiting_worker", Level.WARNING, "queue"
+    STOPPING = "stopping", Level.WARNING, "queue"
+    HUNG_DEPENDENCY = "hung_dependency", Level.WARNING, "job"
+    LOCKED = "locked", Level.WARNING, "database"
+    LONG_RUN = "long_run", Level.WARNING, "job"
+    FAILING_QUEUE = "failing_queue", Level.WARNING, "queue"
+    AWAITING_SCHEDULE = "awaiting_schedule", Level.WARNING, "schedule"
+
+
+@dataclass(slots=True)
+class Finding:
+    """One fact about the thing that `kind.about` names.
+
+    The other fields add detail: the task that fills a queue, or a job to look at.
+    """
+
+    kind: Kind
+    queue: str = ""
+    # The path of a task or a handler.
+    task: str = ""
+    job: int | None = None
+    # The name of a worker, a schedule or a key.
+    name: str = ""
+    since: datetime | None = None
+    figures: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def subject(self) -> str:
+        """The name or ID of what it is about. A job without a task or handler has only a queue."""
+        names = {"queue": self.queue, "task": self.task or self.queue, "job": str(self.job)}
+        return names.get(self.kind.about, self.name)
