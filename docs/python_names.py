@@ -45,6 +45,7 @@ NAMES = {
         ("method", "models.JobQuerySet", "cancel retry run_now reschedule skip rerun"),
         ("function", "transitions", "edit delete requeue pause resume"),
         ("function", "transitions", "pause_key resume_key resize_key"),
+        ("function", "transitions", "pause_task throttle_task resume_task"),
     ],
     "periodic": [("function", "", "schedule unschedule aschedule aunschedule")],
     "policy": [

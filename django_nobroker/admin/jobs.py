@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 from ..models import SETTLED, Job
 from ..reports.jobs.states import DELAYED, FAILING, Status
 from ..values.keys import whole_number_in
-from . import gates
+from . import gates, task_controls
 from .action_log import log_view
 from .changelist import actions
 from .changelist.exporting import export, export_csv
@@ -99,6 +99,8 @@ class JobAdmin(JobListAdmin, JobPage):
 
     def tasks_view(self, request: HttpRequest, task: str | None = None) -> HttpResponse:
         """Show the counts, failure rate and run times of one task, or of all tasks."""
+        if task and request.method == "POST":
+            return task_controls.control(self, request, unquote(task))
         return tasks_view(self, request, task and unquote(task))
 
     def gates_view(self, request: HttpRequest, slug: str | None = None) -> HttpResponse:

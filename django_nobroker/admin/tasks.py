@@ -21,8 +21,9 @@ from ..reports.statistics import periods, task_jobs, task_stats
 from ..reports.statistics.periods import Period
 from ..reports.statistics.task_jobs import JobCounts
 from ..reports.statistics.task_stats import TaskReport, TaskStats
+from ..reports.task_controls import HeldTask, held_tasks, hold_of
 from ..values.task_counts import TaskCounts
-from . import databases
+from . import databases, task_controls
 from .changelist import scanning
 from .display import cells
 from .display.queue_rows import Figure
@@ -47,6 +48,10 @@ PERIODS = {
 }
 DEFAULT_PERIOD = "day"
 SLOWEST = 5
+# The list highlights a failure rate from this share on.
+HIGH_FAILURE_RATE = 0.1
+# Two medians that differ by less than this factor may be in adjacent buckets of the histogram.
+STEADY_FACTOR = 1.5
 
 
 def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> HttpResponse:
@@ -59,8 +64,9 @@ def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> H
     period = period if period in PERIODS else DEFAULT_PERIOD
     report = task_stats.report(alias, PERIODS[period].period, task)
     jobs = task_jobs.count(alias, scanning.scan_limit(request))
-    names = [task] if task else sorted({*report.tasks, *jobs.tasks} - hidden)
-    page = _Page(pages, request, period, report, jobs)
+    held = held_tasks(alias)
+    names = [task] if task else sorted({*report.tasks, *jobs.tasks, *held} - hidden)
+    page = _Page(pages, request, period, report, jobs, held)
     uncounted = task_stats.among_others(alias, names)
     context: dict[str, Any] = {
         "title": _("Task %(name)s") % {"name": task} if task else _("Tasks"),
@@ -80,6 +86,7 @@ def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> H
     }
     if task:
         context["slowest"] = page.slowest(task)
+        context |= task_controls.context(request, task, hold_of(task, held))
     if task in report.tasks and report.tasks[task].current.attempts:
         context |= charted(page.intervals(task))
     return pages.render(request, "task" if task else "tasks", context)
@@ -108,6 +115,7 @@ class _Page:
     period: str
     report: TaskReport
     jobs: JobCounts
+    held: dict[str, HeldTask]
 
     def query(self, period: str) -> str:
         return f"?{self._encoded({} if period == DEFAULT_PERIOD else {'period': period})}"
@@ -122,6 +130,9 @@ class _Page:
         if before and not self.report.has_all_of_before:
             before = {key: before[key] for key in ("rate", "median", "p95")}
         return {
+            "hold": hold_of(task, self.held),
+            "fails_often": is_counted and (stats.current.failure_rate or 0) >= HIGH_FAILURE_RATE,
+            "is_median_steady": _is_median_steady(stats),
             "name": cells.breakable(task),
             "url": self.url("task", quote(task)),
             "jobs": [self._count(task, one) for some in task_jobs.COUNTED.values() for one in some],
@@ -181,6 +192,11 @@ class _Page:
     def _encoded(self, params: dict[str, str]) -> str:
         depth = {scanning.DEPTH: "all"} if scanning.is_full_scan(self.request) else {}
         return urlencode(params | depth)
+
+
+def _is_median_steady(stats: TaskStats) -> bool:
+    now, before = stats.current.run_time(50), stats.before.run_time(50)
+    return bool(now and before and max(now, before) < STEADY_FACTOR * min(now, before))
 
 
 def _texts(counts: TaskCounts) -> dict[str, str]:

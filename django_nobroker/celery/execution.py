@@ -53,7 +53,7 @@ def run(job: Job) -> None:
             raise Snooze(1) from problem
         raise
     error = None
-    if not job.gated and (message := transport.with_rate_limit(job)):
+    if message := transport.with_rate_limit(job):
         continuation.messages.append(message)
         job.only_published = True
     elif (error := _attempt(job, request, continuation)) is None:

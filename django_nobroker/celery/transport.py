@@ -21,6 +21,7 @@ from .. import conf, sql, transitions
 from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
+from ..models.tickets import TASK_TICKETS, Ticket
 from ..transitions.enqueue import EnqueueOptions
 from . import CANNOT_CONSUME, chords, control, messages, outbox
 from .app import acks_early, get_app
@@ -237,8 +238,8 @@ def _clamped(priority: Any) -> Any:
 
 
 def with_rate_limit(job: Job) -> outbox.Message | None:
-    """Return a copy of a job with its task's `rate_limit`, or None if the task has none."""
-    if (gates := _gates(job.task)) is None:
+    """Return a copy of a job with its task's `rate_limit`, or None if it needs none."""
+    if (gates := _gates(job.task)) is None or _has_own_gates(job):
         return None
     options = EnqueueOptions(
         queue=job.queue,
@@ -252,6 +253,14 @@ def with_rate_limit(job: Job) -> outbox.Message | None:
         system_metadata=job.system_metadata,
     )
     return outbox.Message(job.payload_text, options)
+
+
+def _has_own_gates(job: Job) -> bool:
+    """Return whether a job has gates apart from the one that pauses or throttles its task."""
+    if not job.gated or any(not ticket.is_for_task for ticket in job.slot_tickets or ()):
+        return bool(job.gated)
+    tickets = Ticket.objects.using(job._state.db).filter(job=job.pk)
+    return tickets.exclude(TASK_TICKETS).exclude(kind=Ticket.Kind.EVENT).exists()
 
 
 def _gates(name: str) -> Gates | None:

@@ -22,12 +22,14 @@ from ..clock import monotonic
 from ..conf import QueueOptions
 from ..events import report_and_count
 from ..models import Job, QueueControl, Ticket
-from ..models.tickets import split_marker
+from ..models.tickets import TASK_PREFIX, split_marker
 from ..sql import Lane, formats
 from ..transitions.conflicts import retry_on_conflict
 from ..transitions.gates.controls import paused_gates
 from ..transitions.gates.gatekeeper import Gatekeeper
+from ..transitions.gates.holding import Holder
 from ..transitions.gates.inbox import load_slots
+from ..transitions.gates.task_controls import held_keys
 from ..transitions.settle import Outcome, apply, released
 from ..values.failures import clean
 from ..values.queue_filter import QueueFilter
@@ -63,12 +65,15 @@ class Controls(NamedTuple):
     has_gates: bool = False
     # The rows of `controls_query` that all this was read from.
     rows: Sequence[str] = ()
+    # The gates of the tasks that are paused or throttled.
+    task_gates: Sequence[str] = ()
 
 
 def read_controls(alias: str) -> Controls:
     """Read all controls with one query."""
     names, has_gates = split_marker(rows := controls_query(alias).texts())
-    return Controls(frozenset(names), formats.names_in(names), has_gates, rows)
+    task_gates = [name for name in names if name.startswith(TASK_PREFIX)]
+    return Controls(frozenset(names), formats.names_in(names), has_gates, rows, task_gates)
 
 
 @lru_cache
@@ -77,7 +82,8 @@ def controls_query(alias: str) -> sql.Precompiled:
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
     owners = formats.owner_rows(alias).values_list("key", flat=True)
     gates = Ticket.objects.using(alias).marker()
-    return sql.Precompiled.of(paused.union(owners, gates, all=True), prepare=True)
+    tasks = held_keys(alias).values_list("gate", flat=True)
+    return sql.Precompiled.of(paused.union(owners, tasks, gates, all=True), prepare=True)
 
 
 def process_name() -> str:
@@ -130,7 +136,7 @@ class Leaser:
                 tasks=self.leases_tasks,
                 policy=options.handler_policy(),
             )
-            return transitions.lease(alias, claim)
+            return self._claim(alias, claim, controls.task_gates, must_find=not jobs)
 
         # The caller may run its jobs together, so one from an isolated lane must come alone.
         lanes = takewhile(lambda lane: not (lane.isolated and jobs), self._due_lanes(alias))
@@ -146,6 +152,17 @@ class Leaser:
         if controls.has_gates:
             self._tell_gatekeeper(alias, jobs, count)
         return jobs
+
+    def _claim(
+        self, alias: str, claim: sql.Claim, task_gates: Sequence[str], *, must_find: bool
+    ) -> list[Job]:
+        """Lease from one lane. With `must_find`, go on past any number of held jobs."""
+        while True:
+            holder = Holder(alias, task_gates) if task_gates and claim.tasks else None
+            jobs = transitions.lease(alias, claim, holder)
+            if jobs or not (must_find and holder and holder.has_held):
+                return jobs
+            self._admit(alias)
 
     def _admit(self, alias: str) -> None:
         gatekeeper, connection = shared_gatekeeper(alias), connections[alias]

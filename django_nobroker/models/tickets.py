@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from .. import conf
 from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
+from ..gates import MAX_COUNT
 from ..indexes import PartialIndex
 from ..values import payloads
 from ..values.arguments import EARLIEST
@@ -24,6 +25,12 @@ from .base import PinnedModel
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
 SLOT_PREFIXES = ("limit:", "rate:")
+# The limit that pauses or throttles a task. Its count is MAX_COUNT, which distinguishes it from a
+# project's own key with the same prefix.
+TASK_PREFIX = "limit:task "
+TASK_TICKETS = Q(gate__startswith=TASK_PREFIX, slots=MAX_COUNT)
+# The KeyControl rows of tasks. Every database looks up a range in the index; "!" follows " ".
+TASK_KEYS = Q(gate__gt=TASK_PREFIX, gate__lt="limit:task!", count=MAX_COUNT)
 # Two gates of the kind "limit" that no user names. Jobs with several keys take turns at the first:
 # see `transitions.gates.slots`. The second is only in rows of 0.4, for paused queues' jobs.
 TURN_PREFIX = "turn:"
@@ -246,6 +253,11 @@ class Ticket(PinnedModel):
         """Whether the gate is that of a batch, whose id is then the key."""
         return bool(self.gate.startswith(BATCH_PREFIX))
 
+    @property
+    def is_for_task(self) -> bool:
+        """Whether the gate is the one that pauses or throttles the job's task."""
+        return bool(self.slots == MAX_COUNT and self.gate.startswith(TASK_PREFIX))
+
     @cached_property
     def is_slot(self) -> bool:
         """Whether the gate is that of a Limit or a Rate."""
@@ -271,6 +283,7 @@ class KeyControl(PinnedModel):
     count = models.IntegerField(null=True, blank=True)
     period = models.FloatField(null=True, blank=True)
     newest_job = models.BigIntegerField(default=0)
+    # For the key of a task, when it was last paused or throttled.
     used_at = UTCDateTimeField(null=True, blank=True)
     # The count that an operator has set.
     override = models.IntegerField(null=True, blank=True)

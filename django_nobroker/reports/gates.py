@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from .. import sql
 from ..clock import Ahead, Now
+from ..gates import MAX_COUNT
 from ..indexes import WrittenOut
 from ..models import (
     BLOCKED_AND_DUE,
@@ -30,7 +31,7 @@ from ..models import (
 )
 from ..models.conditions import HasWaiter
 from ..models.job import job_subquery
-from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX, shown
+from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TASK_PREFIX, TURN_PREFIX, shown
 from . import figures
 from .figures import Moment
 
@@ -88,6 +89,12 @@ class Gate:
         self.slug = self.shown.encode().hex()
 
     @property
+    def task(self) -> str | None:
+        """The task that this gate pauses or throttles, if any. Only known after `described`."""
+        is_for_task = self.count == MAX_COUNT and self.name.startswith(TASK_PREFIX)
+        return self.name.removeprefix(TASK_PREFIX) if is_for_task else None
+
+    @property
     def members(self) -> int:
         """The number of its members."""
         return sum(self.counts[state] for state in Ticket.MEMBER_STATES)
@@ -104,7 +111,9 @@ class Gate:
         if self.is_paused:
             note = _("paused by %s") % self.paused_by if self.paused_by else _("paused")
             notes += [note, _("resumes %s") % self.resumes.away] if self.resumes else [note]
-        if self.is_overridden and self.count:
+        if self.is_overridden and self.task:
+            notes.append(_("throttled"))
+        elif self.is_overridden and self.count:
             notes.append(_("count set by hand, instead of %s") % figures.number(self.count))
         elif self.is_overridden:
             notes.append(_("count set by hand"))
@@ -164,7 +173,8 @@ def _add_capacities(alias: str, gates: dict[str, Gate]) -> None:
         gates[name].period = period
     for key in keys:
         gate = gates[key.gate]
-        gate.capacity, gate.is_overridden = key.override or gate.capacity, bool(key.override)
+        gate.capacity = key.override or (None if gate.task else gate.capacity)
+        gate.is_overridden = bool(key.override)
         gate.is_paused, gate.paused_by = key.is_paused(key.now), key.paused_by
         if gate.is_paused and key.paused_until < BLOCKED_TIME:
             gate.resumes = Moment(key.paused_until, key.now)
@@ -234,6 +244,8 @@ def capacity_text(count: int | None, period: float | None) -> str:
 
 def rule(ticket: Ticket) -> str:
     """Return the key of a ticket, with the limit or rate that applies to it."""
+    if ticket.is_for_task:
+        return _("a slot of its task")
     name = Gate(ticket.gate).key
     return f"{name} ({capacity_text(*_capacity(ticket))})" if ticket.is_slot else name
 
@@ -248,13 +260,14 @@ def _capacity(ticket: Ticket) -> tuple[int, float]:
 
 
 def why_blocked(job: Job, now: datetime) -> str:
-    """Return what a blocked job waits for; "" if that is only its due time or its paused queue."""
+    """Return what a blocked job waits for; "" if that is its time, or a paused queue or task."""
     alias, tickets = job._state.db or "", tickets_of(job)
     slots = [one for one in tickets if one.is_slot]
     ticket = next((one for one in tickets if one.state == Ticket.State.WAITING), None)
     keys = KeyControl.objects.using(alias).filter(pk__in=[one.gate for one in slots])
     if paused := keys.filter(paused_until__gt=now).order_by("-paused_until").first():
-        return _paused(paused, now)
+        is_task = any(one.is_for_task and one.gate == paused.gate for one in slots)
+        return "" if is_task else _paused(paused, now)
     if ticket is not None and ticket.gate.startswith(QUEUE_PREFIX):
         return ""
     if ticket is not None and ticket.gate.startswith(TURN_PREFIX):

@@ -10,6 +10,7 @@ from .corrections import SEEN, correct
 from .dependants import skip
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
 from .gates.controls import pause_key, resize_key, resume_key
+from .gates.task_controls import pause_task, resume_task, throttle_task
 from .lease import lease, refuse_transaction, release_orphans
 from .notifications import EVERY_QUEUE, JobNotification, announce, call, lane_name, lane_of
 from .operate import (
@@ -76,6 +77,7 @@ __all__ = [
     "note_expired",
     "pause",
     "pause_key",
+    "pause_task",
     "periodic",
     "prune",
     "queues_with_expired",
@@ -91,9 +93,11 @@ __all__ = [
     "restart",
     "resume",
     "resume_key",
+    "resume_task",
     "run_now",
     "set_progress",
     "settle",
     "skip",
     "steps",
+    "throttle_task",
 ]

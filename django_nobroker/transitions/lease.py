@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -15,6 +16,7 @@ from ..clock import Ahead, Now, TimeOr, monotonic
 from ..exceptions import LeaseInTransaction
 from ..models import COUNT_LIMIT, Job, State, fence_after
 from . import expiry, on_dead, settle
+from .gates.holding import Holder
 
 # Seconds that one claim may spend on a backlog of expired jobs.
 EXPIRY_BUDGET = 10.0
@@ -35,8 +37,10 @@ LEASE = sql.Transition(
 )
 
 
-def lease(alias: str, claim: sql.Claim) -> list[Job]:
+def lease(alias: str, claim: sql.Claim, holder: Holder | None = None) -> list[Job]:
     """Lease up to `claim.count` due jobs of one lane, in its order, cancelling expired ones.
+
+    Pass a `holder` if any task is paused or throttled.
 
     Raises LeaseInTransaction inside an open transaction (a test's own excepted): after a rollback
     the jobs would run without a lease.
@@ -45,7 +49,7 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
     jobs: list[Job] = []
     began = monotonic()
     try:
-        for batch in _unexpired(alias, claim):
+        for batch in _unexpired(alias, claim, holder):
             jobs += batch
             # Return in time, because these leases aren't renewed until the caller has them.
             if monotonic() - began > (claim.seconds / 10 if jobs else EXPIRY_BUDGET):
@@ -58,11 +62,11 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
     return jobs
 
 
-def _unexpired(alias: str, claim: sql.Claim) -> Iterator[list[Job]]:
+def _unexpired(alias: str, claim: sql.Claim, holder: Holder | None) -> Iterator[list[Job]]:
     """Yield batches of leased jobs, claiming again to replace those that had expired."""
     default, was_swept = claim.policy.expires, False
     while True:
-        leased = _lease(alias, claim)
+        leased = holder.lease(claim, partial(_lease, alias)) if holder else _lease(alias, claim)
         expiring = [job for job in leased if job.expires_at] if default is None else leased
         expired = [job for job in expiring if expiry.seconds_left(job, default) <= 0]
         if not expired:

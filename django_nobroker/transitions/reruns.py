@@ -11,12 +11,14 @@ from ..exceptions import NobrokerError, QueueError
 from ..gates import Gates, override
 from ..integrations import adapters
 from ..models import Job, JobQuerySet, State, Step, Ticket
+from ..models.tickets import TASK_TICKETS
 from ..values import metadata
 from . import logs, operate
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, task_options
 from .gates import members
 from .gates.issuing import Keyed, keyed_tickets, resolve
+from .gates.task_controls import known_gates
 
 # Jobs per transaction. Their payloads are read one at a time, to name their keys.
 CHUNK = 100
@@ -76,12 +78,13 @@ def _missing_tickets(job: Job) -> list[Ticket]:
         # The job belongs to another framework, such as Celery.
         return []
     tickets = Ticket.objects.using(job._state.db).filter(job=job.pk).exclude(kind=Ticket.Kind.EVENT)
+    tickets = tickets.exclude(TASK_TICKETS)
     kinds = set(tickets.values_list("kind", flat=True).distinct()) if job.gated else set()
     if kinds - {Ticket.Kind.MEMBER, *Ticket.DEPENDENT}:
         return []
     try:
         keyed = _keyed_tickets(job)
-        if job.gated and not (keyed or kinds):
+        if job.gated and not (keyed or kinds or known_gates(job._state.db or "", job.task)):
             raise QueueError("None are recorded for it, and its task and queue have none.")
     except NobrokerError as error:
         raise QueueError(

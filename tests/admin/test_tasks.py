@@ -43,7 +43,7 @@ class TaskPageTests(TestCase):
     def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
-        with self.assertNumQueries(12 + BAR_QUERIES):
+        with self.assertNumQueries(13 + BAR_QUERIES):
             self.assertContains(self.client.get(LIST), f'href="{PAGE}"')
         counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Dead 1"
         self.assertIn(counts, text(self.client.get(PAGE)))
@@ -65,6 +65,17 @@ class TaskPageTests(TestCase):
         count_attempts(TASK, done=[4] * 12_000)
         self.assertIn("Median 4 s day before: 1 s", text(self.client.get(PAGE)))
         self.assertIn("12,000 0.0% 4 s was 1 s", text(self.client.get(LIST)))
+
+    def test_list_ignores_a_change_of_the_median_by_one_bucket(self):
+        count_attempts(TASK, done=[0.031] * 10, at=hours_ago(30))
+        count_attempts(TASK, done=[0.039] * 10)
+        self.assertNotContains(self.client.get(LIST), "was 31")
+
+    def test_list_highlights_only_a_high_failure_rate(self):
+        count_attempts(TASK, done=[1] * 63, failed=37)
+        count_attempts("other.task", done=[1] * 99, failed=1)
+        found = re.findall('<strong class="nobroker-bad">(.*?)<', self.client.get(LIST).text)
+        self.assertEqual(found, ["37.0%"])
 
     def test_sums_are_not_compared_with_a_partly_counted_period(self):
         count_attempts(TASK, done=[1] * 10, at=hours_ago(26))

@@ -6,6 +6,7 @@ from itertools import product
 from django.apps import apps
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
+from django.contrib.admin.utils import quote
 from django.contrib.auth.models import Permission, User
 from django.db import transaction
 from django.test import RequestFactory, TestCase, override_settings, tag
@@ -19,6 +20,7 @@ from django_nobroker.models import BatchRecord, QueueControl, Schedule
 from django_nobroker.reports.gates import Gate
 from tests.support.rows import HOUR
 from tests.support.work import Quiet
+from tests.task_samples import add
 
 # The permission of each action, by the model whose pages offer it.
 JOB_ACTIONS = {
@@ -42,6 +44,7 @@ URLS = {
     "job_payload": "edit_job_payload",
     "job_send": "send_message",
     "job_gate": "pause_key",
+    "job_task": "pause_key",
     "queuecontrol_pause": "pause_queue",
     "queuecontrol_resume": "pause_queue",
     "schedule_add": "add_schedule",
@@ -116,7 +119,7 @@ class PermissionTests(Quiet, TestCase):
                 "action": [one.name for one in batches.ACTIONS] if is_batch else OPERATIONS,
                 "slug": [Gate("limit:erp").slug],
                 "which": ["payload"],
-                "task": ["shop.send"],
+                "task": [quote(add.module_path)],
             }
             for pattern in pages.get_urls():
                 if isinstance(pattern, URLPattern) and pattern.name:

@@ -97,6 +97,17 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         run_due()
         self.assertEqual((calls, states().count("ready")), (["limited"], 2))
 
+    def test_rate_limit_applies_after_a_pause(self):
+        transitions.pause_task("default", self.task("limited"))
+        with mock.patch.object(self.task("limited"), "rate_limit", None):
+            for _ in range(3):
+                self.task("limited").delay()
+        run_due()
+        self.assertEqual(calls, [])
+        transitions.resume_task("default", "limited")
+        run_due()
+        self.assertEqual((calls, states().count("ready")), (["limited"], 2))
+
     def test_invalid_options_raise(self):
         for options in ({"queue": "a b"}, {"priority": "high"}, {"time_limit": "soon"}):
             with self.subTest(options), self.assertRaises(ValueError):

@@ -13,13 +13,14 @@ from django.db import connection, transaction
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from django_nobroker import Job, Limit, Queue, Rate, send, sql
+from django_nobroker import Job, Limit, Queue, Rate, send, sql, transitions
 from django_nobroker.api.workers import RemoteWorker
 from django_nobroker.transitions import correct, moves, steps
 from django_nobroker.transitions.gates import joining
 from tests.support.citus import not_on_citus
 from tests.support.logs import logger, ran, store_logs
 from tests.support.reports import count_attempts
+from tests.task_samples import add
 
 # Values of a query's `commandType` in a parse tree.
 UPDATE, INSERT, DELETE = "2", "3", "4"
@@ -154,6 +155,16 @@ class RefusedFormsTests(TestCase):
                 self.assertEqual(queue.jobs.retry(delay=600, spread=60), 4)
                 self.assertEqual(queue.jobs.run_now(), 4)
                 queue.purge()
+
+    def test_holding_the_jobs_of_a_task(self):
+        for _ in range(3):
+            add.enqueue(1)
+        Queue().lease()
+        with self.assertAccepted():
+            transitions.pause_task("default", add, 60)
+            self.assertEqual(Queue().lease(), [])
+            transitions.throttle_task("default", add, 2)
+            transitions.resume_task("default", add)
 
     def test_delivery_of_a_message(self):
         job = Queue().enqueue({})

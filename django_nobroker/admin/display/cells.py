@@ -103,7 +103,7 @@ def state(job: Any) -> SafeString:
         detail = progress(job.progress, job.summary.progress_note)
     elif job.summary.awaits:
         detail = format_html(_("Waiting for “{}”"), job.summary.awaits)
-    elif status == Status.BLOCKED:
+    elif status == Status.BLOCKED or job.blocker:
         detail = format_html("{}<br>{}", job.blocker, error(job)) if has_error else job.blocker
     elif has_error and status in {Status.RETRYING, Status.DEAD, Status.CANCELLED}:
         detail = error(job)

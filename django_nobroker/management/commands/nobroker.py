@@ -26,7 +26,7 @@ SECTIONS = {
     "Run jobs": ("work", "enqueue", "send"),
     "See what is happening": ("health", "stats", "list", "show", "inspect", "workers", "batches"),
     "Repair or cancel jobs": ("dlq", "retry", "cancel", "skip", "recover"),
-    "Control queues": ("pause", "resume", "keys", "schedules", "purge"),
+    "Control queues and tasks": ("pause", "throttle", "resume", "keys", "schedules", "purge"),
 }
 OTHERS = "Deploy and maintain"
 

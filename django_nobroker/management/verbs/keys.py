@@ -9,7 +9,7 @@ from typing import Any
 from django_nobroker import transitions
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import Verb
-from django_nobroker.management.verbs.pause import user
+from django_nobroker.management.controlling import user
 from django_nobroker.reports import figures, gates
 from django_nobroker.values.failures import in_a_line
 

@@ -16,6 +16,8 @@ from django_nobroker.management.selecting import (
 from django_nobroker.models import SETTLED
 from django_nobroker.reports.search import text_search
 from django_nobroker.reports.search.selection import check_search, has_more, listed
+from django_nobroker.reports.task_controls import held_tasks
+from django_nobroker.values.failures import in_a_line
 
 HEADER = ("id", "state", "queue", "task", "arguments", "attempts", "created at", "key", "error")
 
@@ -55,6 +57,8 @@ class Command(Verb):
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
         if has_more(jobs, options["limit"]):
             self.warn_of_more("jobs")
+        for hold in held_tasks(alias).values() if state not in SETTLED else ():
+            self.warn(in_a_line(f"{hold.task}: {hold.description}"))
 
 
 def display(row: dict[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What each blocked job of a list waits for, in a few words and with one query.
+"""What each blocked or paused job of a list waits for, in a few words and with two queries.
 
 `gates.why_blocked` has the full explanation for one job.
 """
@@ -14,10 +14,11 @@ from django.utils.translation import gettext as _
 
 from ... import sql
 from ...clock import Now
-from ...models import Job, KeyControl, Ticket
-from ...models.tickets import QUEUE_PREFIX, TURN_PREFIX
+from ...models import Job, KeyControl, State, Ticket
+from ...models.tickets import QUEUE_PREFIX, TASK_PREFIX, TURN_PREFIX
 from ...output.texts import JobTexts
 from ..gates import Gate
+from ..task_controls import held_tasks, hold_of
 
 
 class Blocker(NamedTuple):
@@ -28,7 +29,19 @@ class Blocker(NamedTuple):
 
 
 def blockers(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
-    """Return the blocker of each blocked job, by ID. The jobs must come from `summarized`."""
+    """Return the blocker of each job that has one, by ID. The jobs must come from `summarized`."""
+    found = _at_gates(alias, jobs)
+    waiting = [job for job in jobs if job.task and job.state == State.READY]
+    held = held_tasks(alias) if waiting else {}
+    for job in waiting if held else ():
+        if hold := hold_of(job.task, held):
+            gate = Gate(TASK_PREFIX + hold.task)
+            if hold.is_paused or (job.pk in found and found[job.pk].gate == gate):
+                found[job.pk] = Blocker(hold.description, gate)
+    return found
+
+
+def _at_gates(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
     blocked = {job.pk: job for job in jobs if job.is_blocked and job.due_at <= job.now}
     if not blocked:
         return {}

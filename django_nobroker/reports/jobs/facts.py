@@ -94,7 +94,7 @@ def _gates(job: Job) -> Iterator[Fact]:
     # One fact of each kind: for the first gate that the job hasn't passed.
     tickets: dict[str, Ticket] = {}
     for ticket in sorted(gates.tickets_of(job), key=lambda one: one.state == Ticket.State.PASSED):
-        if ticket.is_slot:
+        if ticket.is_slot and not ticket.is_for_task:
             # Show every limit or rate of a list, as "limit", "limit_2" and so on.
             number = 1 + sum(one.kind == ticket.kind for one in tickets.values())
             tickets[f"{ticket.kind}_{number}" if number > 1 else ticket.kind] = ticket

@@ -21,6 +21,7 @@ from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from .. import figures, gates
 from ..figures import Moment
 from ..presence import Presence
+from ..task_controls import held_tasks, hold_of
 from . import steps
 
 # Up to this many jobs ahead of one are counted.
@@ -40,6 +41,7 @@ class WaitReason(Enum):
     BLOCKED = auto()
     MESSAGE = auto()
     PAUSED = auto()
+    TASK_HELD = auto()
     NO_WORKER = auto()
     STOPPING = auto()
     NO_TASKS = auto()
@@ -58,7 +60,7 @@ class Wait:
     who: str = ""
     # Capped at MOST_AHEAD + 1.
     ahead: int = 0
-    # For BLOCKED, the whole explanation; for MESSAGE, its name.
+    # For BLOCKED and TASK_HELD, the whole explanation; for MESSAGE, its name.
     detail: str = ""
 
 
@@ -72,7 +74,7 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
     if job.state != State.READY:
         return []
     found = _awaited(job, now) or [*_gate(job, now), *_delay(job, now)]
-    found += [*_pause(job), *_lacking(job)]
+    found = [*_task_hold(job), *found, *_pause(job), *_lacking(job)]
     # Without a HANDLER setting, a worker started with an explicit handler may still run the job.
     if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
         found.append(Wait(WaitReason.TAKES_TURNS) if _takes_turns(job) else _turn(job))
@@ -135,6 +137,13 @@ def _delay(job: Job, now: datetime) -> list[Wait]:
     return [Wait(WaitReason.DELAYED, when=job.due_at)] if job.due_at > now else []
 
 
+def _task_hold(job: Job) -> list[Wait]:
+    hold = hold_of(job.task, held_tasks(job._state.db or "")) if job.task else None
+    if hold is None or not (hold.is_paused or job.is_blocked):
+        return []
+    return [Wait(WaitReason.TASK_HELD, detail=hold.description)]
+
+
 def _pause(job: Job) -> list[Wait]:
     pauses = QueueControl.objects.using(job._state.db).filter(queue=job.queue)
     return [Wait(WaitReason.PAUSED, when=pause.paused_at, who=pause.paused_by) for pause in pauses]
@@ -193,7 +202,7 @@ def reasons(job: Job, now: datetime) -> list[str]:
 
 def explain(job: Job, obstacle: Wait, now: datetime) -> str:
     """Return the message for one obstacle."""
-    if obstacle.why == WaitReason.BLOCKED:
+    if obstacle.why in (WaitReason.BLOCKED, WaitReason.TASK_HELD):
         return obstacle.detail
     when = Moment(obstacle.when or now, now)
     return _message(job, obstacle) % {

@@ -78,6 +78,9 @@ class Capacities:
 
     def _update(self, key: KeyControl, ticket: Ticket) -> bool:
         """Apply what a ticket says to its key; return whether that is worth writing."""
+        if ticket.is_for_task and key.count is not None:
+            # Only operators change the key of a task.
+            return False
         now = self.changes.now
         is_changed = key.used_at is None or key.used_at < now - USED_AT_PRECISION
         if ticket.job > key.newest_job:

@@ -16,7 +16,7 @@ from ...exceptions import QueueError
 from ...gates import MAX_COUNT
 from ...models import BLOCKED_TIME, Job, KeyControl, QueueControl, Ticket
 from ...models.conditions import InArray
-from ...models.tickets import SLOT_PREFIXES, shown
+from ...models.tickets import SLOT_PREFIXES, TASK_KEYS, shown
 from ...values.arguments import seconds_of, whole_number
 from ...values.credentials import MASK
 from ..moves import Outcome
@@ -53,16 +53,21 @@ def find_keys(alias: str, key: str) -> list[str]:
     )
 
 
+def end_of_pause(seconds: float | timedelta | None) -> Any:
+    """Return the `paused_until` of a pause of this length, or of one that lasts until a resume."""
+    if seconds is None:
+        return BLOCKED_TIME
+    return Ahead(min(seconds_of(seconds, "The length of a pause", at_least=0.001), MAX_DELAY))
+
+
 def pause_key(
     alias: str, key: str, seconds: float | timedelta | None = None, *, by: str = ""
 ) -> list[str]:
     """Start no job with this key for some time, or until it is resumed; return its gates."""
-    until: Any = BLOCKED_TIME
-    if seconds is not None:
-        until = Ahead(min(seconds_of(seconds, "The length of a pause", at_least=0.001), MAX_DELAY))
+    until = end_of_pause(seconds)
     gates = find_keys(alias, key)
-    _change(alias, gates, paused_until=until, paused_by=by)
-    _wake_unique(alias)
+    change_keys(alias, gates, paused_until=until, paused_by=by, used_at=Now())
+    wake_unique(alias)
     return gates
 
 
@@ -71,8 +76,8 @@ def resume_key(alias: str, key: str) -> list[str]:
     paused = KeyControl.objects.using(alias).filter(paused_until__gt=Now())
     gates = sorted(paused.filter(pk__in=find_keys(alias, key)).values_list("pk", flat=True))
     if gates:
-        _change(alias, gates, paused_until=None, paused_by="")
-        _wake_unique(alias)
+        change_keys(alias, gates, paused_until=None, paused_by="")
+        wake_unique(alias)
     return gates
 
 
@@ -81,7 +86,7 @@ def resize_key(alias: str, key: str, count: int | None) -> list[str]:
     if count is not None:
         whole_number(count, "The count of a key", least=1, most=MAX_COUNT)
     gates = find_keys(alias, key)
-    _change(alias, gates, override=count)
+    change_keys(alias, gates, override=count)
     return gates
 
 
@@ -116,7 +121,7 @@ def pause_for(alias: str, outcomes: Sequence[Outcome]) -> None:
     for gate, (seconds, job) in sorted(longest.items()):
         until = Ahead(min(seconds, MAX_DELAY))
         shorter = Q(paused_until=None) | Q(paused_until__lt=until)
-        _change(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
+        change_keys(alias, [gate], shorter, paused_until=until, paused_by=f"job {job}")
 
 
 def paused_gates(alias: str) -> list[str]:
@@ -130,7 +135,7 @@ def _paused(alias: str) -> sql.Precompiled:
     return sql.Precompiled.of(paused.values_list("gate", flat=True))
 
 
-def _change(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
+def change_keys(alias: str, gates: Sequence[str], only: Q | None = None, **values: Any) -> None:
     """Write the controls of some gates, or `only` of some, and have rounds act on them."""
     keys = KeyControl.objects.using(alias)
     with transaction.atomic(using=alias):
@@ -155,7 +160,7 @@ def _wake(alias: str, timers: list[tuple[str, Any]]) -> None:
     announce(connections[alias], [EVERY_QUEUE])
 
 
-def _wake_unique(alias: str) -> None:
+def wake_unique(alias: str) -> None:
     """Have a round look at the unique keys with waiters: a holder that is paused gives way."""
     waiters = Ticket.objects.using(alias).filter(
         gate__gt="unique:", gate__lt="unique;", state=Ticket.State.WAITING
@@ -181,7 +186,8 @@ def forget_keys(alias: str, most: int) -> int:
         used_at__lt=Ahead(-KEEP_KEYS),
         override=None,
     )
-    unused = keys.exclude(Exists(Ticket.objects.filter(gate=OuterRef("gate"))))
+    # The keys of tasks are few, and they explain to `reruns` why a done job was gated.
+    unused = keys.exclude(TASK_KEYS).exclude(Exists(Ticket.objects.filter(gate=OuterRef("gate"))))
     # Read first: a DELETE takes the write lock of SQLite even if there is nothing to delete.
     if gates := list(unused.values_list("pk", flat=True)[:most]):
         keys.filter(pk__in=gates).delete()

@@ -105,6 +105,9 @@ def _may_yield(holder: Entry) -> bool:
 def _may_displace(tracker: Tracker, entry: Entry, holder: Entry) -> bool:
     if not (_may_yield(holder) and _can_run(tracker, entry)):
         return False
+    if entry.task == holder.task and any(one.is_for_task for one in _paused(tracker, holder)):
+        # The waiter's task is paused too, although no claim has held that job yet.
+        return False
     urgency = tracker.aside.of_holder(holder)
     if {one.gate for one in entry.slots} - {one.gate for one in holder.slots}:
         # A free worker may not be able to start a job that needs other slots.
@@ -127,7 +130,12 @@ def _work(entry: Entry) -> tuple[str, str]:
 
 def _group(tracker: Tracker, entry: Entry) -> tuple[object, ...]:
     """Return what jobs must share to be merged: one that may run joins none with a paused key."""
-    return *_work(entry), tracker.slots.is_paused(entry)
+    # The pause of a task applies to all its jobs, whether or not they have its ticket yet.
+    return *_work(entry), any(not one.is_for_task for one in _paused(tracker, entry))
+
+
+def _paused(tracker: Tracker, entry: Entry) -> list[Ticket]:
+    return [ticket for ticket in entry.slots if tracker.capacities.is_paused(ticket)]
 
 
 def _merge(tracker: Tracker, waiters: list[Waiter], holder: Entry | None) -> None:

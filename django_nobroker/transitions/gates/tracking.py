@@ -133,11 +133,17 @@ class Tracker:
             self._correct_slots(entry, running_until)
         if entry.state == State.READY:
             self.advance(entry)
-        elif entry.state in (State.DONE, None):
-            for ticket in entry.of_kind(*Ticket.STAGES):
-                # What a done job waited for is kept, for its graph and in case it runs again.
-                if entry.state is None or ticket.state != Ticket.State.PASSED:
-                    self.changes.delete(ticket)
+        elif entry.state != State.LEASED:
+            self._delete_unneeded(entry)
+
+    def _delete_unneeded(self, entry: Entry) -> None:
+        """Delete the tickets that a job which has ended doesn't need for a retry."""
+        for ticket in entry.of_kind(*Ticket.STAGES):
+            # What a done job waited for is kept, for its graph and in case it runs again.
+            is_spent = entry.state == State.DONE and ticket.state != Ticket.State.PASSED
+            # If its task is still held, a retried job gets a new ticket.
+            if entry.state is None or is_spent or ticket.is_for_task:
+                self.changes.delete(ticket)
 
     def _clear_checks(self, entry: Entry, stages: list[Ticket], *, has_events: bool) -> None:
         """Have this round look at the gates that a change to a job may concern."""

@@ -18,6 +18,7 @@ from ...integrations import telemetry
 from ...models import Job
 from ...policies import Policy
 from ...sql import Lane
+from ...transitions.gates.holding import Holder
 from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from ..claimed import ClaimedJob
 from ..context import Context
@@ -55,6 +56,8 @@ class Leases:
         self._search = TaskSearch(context.alias)
         # Whether this poll has not searched a lane for tasks to its end.
         self.has_more_to_search = False
+        # Whether the last claim held back jobs of a paused or throttled task.
+        self._has_held = False
         # Whether the last claim got as many jobs as it asked for, and when it was sent.
         self._is_in_backlog = False
         self._sent_at = 0.0
@@ -77,8 +80,9 @@ class Leases:
             return []
         if is_stuck := self._lanes.was_unclaimable(lane):
             self._search.expect_payloads(lane)
+        self._has_held = False
         jobs = self._lease(lane, count)
-        if not jobs and self._search.is_unfinished(lane):
+        if not jobs and (self._has_held or self._search.is_unfinished(lane)):
             self.has_more_to_search = True
         elif not jobs:
             self._lanes.mark_unclaimable(lane)
@@ -137,7 +141,7 @@ class Leases:
         elif claim.payloads:
             self._search.forget(lane)
         claim = replace(claim, since=since, until=until)
-        if jobs := self._send(claim):
+        if (jobs := self._send(claim)) or self._has_held:
             if is_search:
                 self._search.found(lane, until)
             return jobs
@@ -171,7 +175,11 @@ class Leases:
         lane, self._sent_at = claim.lane, monotonic()
         handler = self._handlers.of_queue(lane.queue)
         options, deadline = self._context.queue_options(lane.queue), self._sent_at + claim.seconds
-        jobs = transitions.lease(self._alias, claim)
+        gates = self._context.paused.controls.task_gates
+        holder = Holder(self._alias, gates) if gates else None
+        jobs = transitions.lease(self._alias, claim, holder)
+        if holder and holder.has_held:
+            self._note_held(lane)
         self._is_in_backlog = len(jobs) == claim.count
         claimed = [
             ClaimedJob(job, None if job.task else handler, options, deadline) for job in jobs
@@ -182,6 +190,14 @@ class Leases:
         if jobs:
             self._record(lane, jobs)
         return jobs
+
+    def _note_held(self, lane: Lane) -> None:
+        """Poll again at once, with a round for the held jobs. Other queues get their turn first."""
+        self._has_held = True
+        self._lanes.mark_served(lane)
+        self._context.admitter.note_gates()
+        self._context.admitter.request()
+        self._context.work_event.wake()
 
     def _is_last_attempt(self, claim: sql.Claim) -> bool:
         connection = connections[self._alias]

@@ -1,0 +1,101 @@
+"""The buttons that pause, throttle and resume a task, in every job database at once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django import forms
+from django.contrib import messages
+from django.contrib.admin.utils import quote
+from django.core.exceptions import ValidationError
+from django.db import Error
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.utils.translation import gettext as _
+
+from .. import conf, tasks, transitions
+from ..exceptions import QueueError
+from ..integrations import adapters
+from ..models import Job, KeyControl, TaskTotal
+from ..reports import figures, task_controls
+from ..reports.access import may
+from ..tasks.databases import job_databases
+from ..transitions.gates.holding import task_gate
+from ..transitions.gates.task_controls import known_gates
+from . import databases, journal
+from .pages import BaseAdmin
+
+PERMISSION = "pause_key"
+
+
+def address(pages: BaseAdmin, task: str) -> str:
+    """Return the URL of a task's page, to which its buttons are posted."""
+    return pages.address("task", quote(task), model="job")
+
+
+def context(request: HttpRequest, task: str, hold: task_controls.HeldTask | None) -> dict[str, Any]:
+    """Return what a task's page needs for its controls."""
+    return {
+        "hold": hold,
+        "caveats": task_controls.caveats(databases.current(), task) if hold else [],
+        "is_handler": task in conf.current().handlers,
+        "may_hold": task_controls.can_hold(task) and may(request, PERMISSION),
+    }
+
+
+def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
+    """Pause, throttle or resume a task, and log that."""
+    pages.check_access(request, PERMISSION)
+    if not _is_known(task):
+        raise Http404(_("There is no such task."))
+    try:
+        done = _apply(request, databases.current(), task)
+    except QueueError as error:
+        messages.error(request, str(error))
+    except ValidationError as error:
+        messages.error(request, " ".join([_("Nothing was done."), *error.messages]))
+    else:
+        if done := _apply_elsewhere(request, task) or done:
+            journal.record(request, [(KeyControl(gate=task_gate(task)), done)])
+            messages.success(request, done)
+        else:
+            messages.info(request, _("Nothing was done."))
+    return redirect(address(pages, task))
+
+
+def _is_known(task: str) -> bool:
+    """Return whether a name is that of a task. A URL must not make us import just any module."""
+    alias = databases.current()
+    return task.isprintable() and bool(
+        tasks.if_imported(task)
+        or adapters.find(task)
+        or known_gates(alias, task)
+        or TaskTotal.objects.using(alias).filter(pk=TaskTotal.id_of(task)).exists()
+        or Job.objects.using(alias).filter(task=task).exists()
+    )
+
+
+def _apply_elsewhere(request: HttpRequest, task: str) -> str:
+    done = ""
+    for alias in job_databases():
+        if alias != databases.current() and may(request, PERMISSION, alias):
+            try:
+                done = _apply(request, alias, task) or done
+            except Error as error:
+                text = _("Nothing was changed in the database “%(alias)s”: %(error)s")
+                messages.error(request, text % {"alias": alias, "error": error})
+    return done
+
+
+def _apply(request: HttpRequest, alias: str, task: str) -> str:
+    """Return what was done, or "" if nothing was."""
+    action, by = request.POST.get("action"), request.user.get_username()
+    if action == "pause":
+        seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
+        transitions.pause_task(alias, task, seconds, by=by)
+        return _("Paused for %s.") % figures.duration(seconds) if seconds else _("Paused.")
+    if action == "throttle":
+        count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
+        transitions.throttle_task(alias, task, count, by=by)
+        return _("Throttled to %s at a time.") % figures.number(count)
+    return _("Resumed.") if action == "resume" and transitions.resume_task(alias, task) else ""

@@ -1,0 +1,89 @@
+"""nobroker pause, throttle and resume, for a task."""
+
+from io import StringIO
+
+from django_nobroker import __version__
+from django_nobroker.models import KeyControl, QueueControl, WorkerProcess
+from django_nobroker.reports.task_controls import held_tasks
+from django_nobroker.testing import run_due
+from tests.support.commands import VerbCase, as_json, nobroker
+from tests.support.ledger import LedgerMixin
+from tests.task_samples import add
+
+TASK = add.module_path
+
+
+def warnings(*args):
+    nobroker(*args, stderr=(stderr := StringIO()))
+    return stderr.getvalue()
+
+
+class TaskControlTests(VerbCase):
+    def test_pause_throttle_and_resume(self):
+        add.enqueue(1)
+        self.assertEqual(as_json("pause", "--task", TASK), {"paused": [TASK]})
+        self.assertEqual(run_due().succeeded, 0)
+        self.assertIsNone(as_json("keys")[0]["capacity"])
+        self.assertEqual(as_json("throttle", "--task", TASK, 2), {"throttled": [TASK], "count": 2})
+        self.assertEqual(run_due().succeeded, 1)
+        self.assertEqual(as_json("keys")[0]["notes"], ["throttled"])
+        self.assertEqual(as_json("resume", "--task", TASK), {"resumed": [TASK], "not_paused": []})
+        self.assertEqual(as_json("resume", "--task", TASK), {"resumed": [], "not_paused": [TASK]})
+
+    def test_show_and_list_name_the_pause_before_and_after_the_job_is_held(self):
+        job = add.enqueue(1)
+        nobroker("pause", "--task", TASK, "--for", 7200)
+        for _ in range(2):
+            why = as_json("show", job.id)["why"]
+            self.assertRegex(why[0], "The task was paused .*ago. The pause ends in")
+            self.assertNotIn("2,147", nobroker("show", job.id))
+            self.assertIn(f"{TASK}: The task was paused", warnings("list"))
+            run_due()
+
+    def test_mistakes_change_nothing(self):
+        for *args, message in (
+            ("pause", "Give either"),
+            ("resume", "default", "--task", TASK, "Give either"),
+            ("pause", "default", "--for", 5, "--for requires --task"),
+            ("pause", "default", TASK, f"nobroker pause --task {TASK}"),
+            ("pause", "--task", "add", "full name"),
+            ("resume", "--task", f"{TASK}d", "does not define it"),
+            ("throttle", "--task", TASK, 0, "count of a throttle"),
+        ):
+            with self.subTest(args):
+                self.assertIn(message, self.refused(*args))
+        self.assertFalse(KeyControl.objects.exists() or QueueControl.objects.exists())
+
+    def test_handler_is_refused_with_its_queue(self):
+        with self.settings(NOBROKER={"QUEUES": {"mail": {"HANDLER": "shop.send"}}}):
+            self.assertIn("nobroker pause mail", self.refused("pause", "--task", "shop.send"))
+
+    def test_short_name_of_a_task_pauses_a_queue_with_a_warning(self):
+        add.enqueue(1)
+        self.assertIn(f"The task {TASK} is not paused", warnings("pause", "add"))
+        self.assertEqual(QueueControl.objects.get().queue, "add")
+
+    def test_queue_that_is_named_like_a_task_can_be_paused(self):
+        add.using(queue_name=TASK).enqueue(1)
+        self.assertEqual(as_json("pause", TASK)["paused"], [TASK])
+
+    def test_workers_of_older_releases_are_reported(self):
+        for version in ("0.9.0", "0.11.0", __version__):
+            versions = f"django-nobroker {version}, Django 6.0"
+            WorkerProcess.objects.create(identity=version, queues="*", versions=versions)
+        self.assertIn("2 workers run a release before 0.12", warnings("pause", "--task", TASK))
+
+
+class DatabaseTests(LedgerMixin, VerbCase):
+    def held(self):
+        return [alias for alias in ("default", "ledger") if held_tasks(alias)]
+
+    def test_task_is_changed_in_every_database(self):
+        self.assertEqual(warnings("pause", "--task", TASK), "")
+        self.assertEqual(self.held(), ["default", "ledger"])
+        nobroker("resume", "--task", TASK)
+        self.assertEqual(self.held(), [])
+
+    def test_pause_in_one_database_names_the_other(self):
+        self.assertIn("“default”", warnings("pause", "--task", TASK, "--database", "ledger"))
+        self.assertEqual(self.held(), ["ledger"])
