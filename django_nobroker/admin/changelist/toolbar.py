@@ -146,6 +146,12 @@ class Toolbar(NamedTuple):
         return _("Searched IDs, subjects, tasks, arguments and the last error.")
 
     @property
+    def looser_url(self) -> str:
+        """The URL of this search with its numbers and addresses in quotes, or ""."""
+        text = self.cl.search and self.cl.search.in_quotes
+        return str(self.cl.get_query_string({SEARCH_VAR: text})) if text else ""
+
+    @property
     def suggestions(self) -> list[tuple[str, str]]:
         """The text and URL of each search to offer instead."""
         return [(one, self.cl.get_query_string({SEARCH_VAR: one})) for one in self.cl.suggestions]

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 from django.apps import apps
 from django.db import connections
 from django.db.models import Count, F, OuterRef, Q, Subquery, Value
 from django.db.models.functions import Lower
-from django.db.models.lookups import Contains, EndsWith, Exact, IsNull
+from django.db.models.lookups import Contains, EndsWith, Exact, IRegex, IsNull, StartsWith
 
 from ... import conf, sql
 from ...models import Attempt, Job, JobQuerySet
@@ -23,6 +24,7 @@ from ...models.membership import Among
 from ...values.keys import KEY_LENGTH, UNSTORABLE, whole_number_in
 from ..errors.last_error import LastError
 from ..jobs.summaries import attempt_errors, read_masked
+from .terms import Term
 
 # Up to N matches by subject, or by stored text, are selected by their IDs.
 MOST_FOUND = 1000
@@ -40,14 +42,14 @@ def cleaned(text: str) -> str:
 
 def named(alias: str, word: str, *, with_id: bool = True) -> Q:
     """Return the condition for jobs with this ID, key or subject, each found by an index."""
-    is_about = Q(subject__in=_subjects(word))
+    has_subject = Q(subject__in=_subjects(word))
     # The ordering keeps PostgreSQL on the index.
-    jobs = Job.objects.using(alias).filter(is_about).order_by("subject")
+    jobs = Job.objects.using(alias).filter(has_subject).order_by("subject")
     about = list(jobs.values_list("pk", flat=True)[:MOST_FOUND])
     ids = list(sql.with_key_anywhere(connections[alias], word).values_list("pk", flat=True))
     if with_id and (pk := whole_number_in(word)) is not None:
         ids.append(pk)
-    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | is_about
+    return Q(pk__in=ids + about) if len(about) < MOST_FOUND else Q(pk__in=ids) | has_subject
 
 
 def _subjects(word: str) -> list[str]:
@@ -67,21 +69,33 @@ def model_labels(name: str) -> list[str]:
     return [label for label in labels if is_named(label, name)]
 
 
-def has_stored_text(word: str, *, with_secrets: bool = False, with_attempts: bool = False) -> Q:
-    """Return the condition for `scan` that a job's task, handler, subject or error class matches.
+def has_stored_name(term: Term) -> Q:
+    """Return the condition that a job's task, handler, subject or error class matches."""
+    found = _contains("error_class", term) | _has_handler(term.text)
+    return found | _has_name("task", term.text) | _has_name("subject", term.text)
 
-    `with_secrets` adds the payload and the last error, and then `with_attempts` the earlier errors.
-    """
-    found = _contains("error_class", word) | _has_handler(word)
-    found |= _has_name("task", word) | _has_name("subject", word)
-    if with_secrets:
-        found |= _short("last_error") & _contains("last_error", word)
-        # Also try the JSON form, in which non-ASCII characters are escaped.
-        for form in {word, json.dumps(word)[1:-1]}:
-            found |= _short("payload_text") & _contains("payload_text", form)
-        if with_attempts:
-            found |= has_attempt(_contains("error_class", word) | _contains("message", word))
+
+def has_unmasked_text(term: Term, *, with_attempts: bool) -> Q:
+    """Return the condition for `scan` that a job's payload or errors match, secrets included."""
+    found = Q(last_error__isnull=False) & _short("last_error") & _contains("last_error", term)
+    # Stored JSON escapes non-ASCII characters, and has no space after a key.
+    for form in {term.text, json.dumps(term.text)[1:-1], term.text.replace('": ', '":')}:
+        found |= _short("payload_text") & _contains("payload_text", replace(term, text=form))
+    if with_attempts:
+        found |= has_attempt(_contains("error_class", term) | _contains("message", term))
     return found
+
+
+def is_about_other(name: str, key: str) -> Q:
+    """Return the condition that a job's subject is of a kind such as "order", with another key."""
+    subject, kind = Lower("subject"), f"{name.lower()}:"
+    is_of_kind = Q(StartsWith(subject, kind)) | Q(Contains(subject, f".{kind}"))
+    return Q(subject__isnull=False) & is_of_kind & ~is_about(name, key)
+
+
+def is_about(name: str, key: str) -> Q:
+    """Return the condition that a job's subject is of a kind such as "order", with this key."""
+    return _has_name("subject", f"{name}:{key}")
 
 
 def scan(jobs: JobQuerySet, condition: Q) -> Q:
@@ -128,7 +142,7 @@ def first_matches(
         on_progress(start)
         chunk = ids[start : start + STEP]
         rows = Job.objects.using(jobs.db).filter(Among(chunk))
-        matches = rows.filter(by_index | scan(rows, has_stored_text(word)))
+        matches = rows.filter(by_index | scan(rows, has_stored_name(Term(word))))
         read = with_shown_text(jobs.db, chunk, word, None, with_attempts=True)
         found.update(matches.values_list("pk", flat=True), filter(read.get, read))
         if len(found) >= most:
@@ -176,9 +190,13 @@ def is_named(path: str | None, word: str) -> bool:
     return bool(path) and f".{path}".lower().endswith(f".{word}".lower())
 
 
-def _contains(name: str, word: str) -> Q:
+def _contains(name: str, term: Term) -> Q:
     # Not icontains: MySQL compares these columns byte for byte.
-    return Q(Contains(Lower(name), Lower(Value(word))))
+    found = Q(Contains(Lower(name), Lower(Value(term.text))))
+    if term.is_whole:
+        # Not Regex, which compares bytes instead of characters on MariaDB.
+        found &= Q(IRegex(Lower(name), term.pattern(term.text.lower())))
+    return found
 
 
 def _short(name: str) -> Q:

@@ -1,26 +1,28 @@
 """The admin's search: a job matches if the whole text does, or if every word does.
 
-Each of those terms is compared by the rules of `search`, so none can reveal a masked value.
+Each of those terms is compared by the rules of `text_search`, so none can reveal a masked value.
 Commands must not use this, because scripts rely on which jobs they select.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, reduce
+from itertools import pairwise
 from operator import and_, or_
-from typing import Any
+from typing import Any, NamedTuple
 
-from django.db.models import Q
+from django.db.models import BooleanField, Case, Q, When
 
 from ...models import Job, JobQuerySet
 from ...models.membership import Among
 from ...values.keys import whole_number_in
 from ..errors.last_error import LastError
 from ..jobs.summaries import read_masked
-from . import text_search
+from . import terms, text_search
+from .terms import Term
 
 # A text with more words is searched only as a whole, and one with more characters not at all.
 MOST_WORDS = 10
@@ -28,14 +30,33 @@ MOST_CHARACTERS = 2000
 MOST_SUGGESTED = 3
 
 _JOB_ID = re.compile(r"(job\s+)?#?(\d+)", re.IGNORECASE)
-# Phones type curly quotes. A quote that isn't closed is ignored, and "1,000" is one word.
+_CALL = re.compile(r"[\w.]+\(.*\)")
+# Phones type curly quotes.
+_STRAIGHT = str.maketrans("“”„", '"""')
+# A quote that isn't closed is ignored.
 _WORD = re.compile(
-    r"""["“„]([^"“”]*)["“”] | '([^']*)'(?!\w) | ((?:[^\s"“”„(),] | (?<=\d),(?=\d{3}\b))+)""",
+    r"""
+    ( \w+="[^"]*" | \w+='[^']*' | "\w+":\ (?:"[^"]*"|[-\w.]+) )  # a name with its value
+    | "([^"]*)" | '([^']*)'(?!\w)
+    | ((?:[^\s"(),] | (?<=\d),(?=\d{3}\b))+)  # "1,000" is one word
+    """,
     re.VERBOSE,
 )
 
 # The terms that each job shows, by its ID; None for a deleted job.
-Shown = Mapping[int, set[str] | None]
+Shown = Mapping[int, set[Term] | None]
+
+
+class Reference(NamedTuple):
+    """Two adjacent words that name one object, such as "order 42"."""
+
+    name: str
+    key: str
+
+    @property
+    def labels(self) -> tuple[Term, Term]:
+        """The terms for a mention of this object, and of any object of its kind."""
+        return terms.labelled(self.name, self.key), terms.with_any_id(self.name)
 
 
 @dataclass
@@ -63,18 +84,43 @@ class WordSearch:
         return self.is_too_long or len(_split(self.text)) > MOST_WORDS
 
     @cached_property
-    def words(self) -> list[str]:
+    def words(self) -> list[Term]:
         """The words and phrases that must all match; none if only the whole text counts."""
         match = _JOB_ID.fullmatch(self.text)
         if self.has_too_many_words or (match and match[1]):
             return []
         words = _split(self.text)
-        return [] if words == [self.text] else words
+        return [] if words == [self._whole] else words
+
+    @property
+    def in_quotes(self) -> str:
+        """The search that also matches parts of numbers and addresses; "" if this one does."""
+        words = self.words or [self._whole]
+        loose = [word if '"' in word.text else Term(word.text) for word in words]
+        return "" if loose == words else " ".join(map(_typed, loose))
+
+    @cached_property
+    def _whole(self) -> Term:
+        return terms.unquoted(self.text)
+
+    @cached_property
+    def _references(self) -> list[Reference]:
+        def is_key(name: str, word: Term) -> bool:
+            if word.text.isdecimal():
+                return word.is_whole
+            subjects = [f"{label}:{word.text}" for label in text_search.model_labels(name)]
+            return Job.objects.using(self.alias).filter(subject__in=subjects).exists()
+
+        return [
+            Reference(name.text, word.text)
+            for name, word in pairwise(self.words)
+            if name.text[0].isalpha() and is_key(name.text, word)
+        ]
 
     @cached_property
     def _named(self) -> dict[str, Q]:
-        terms = (self.text, *self.words)
-        return {term: text_search.named(self.alias, term, with_id=False) for term in terms}
+        texts = (self.text, *(word.text for word in self.words))
+        return {text: text_search.named(self.alias, text, with_id=False) for text in texts}
 
     @property
     def candidates(self) -> Q:
@@ -87,12 +133,13 @@ class WordSearch:
 
     def read(self, ids: list[int], **options: Any) -> Shown:
         """Read and mask these jobs once for all terms. The options are those of `read_masked`."""
-        terms = {term: term.casefold() for term in (self.text, *self.words)}
+        labels = (term for one in self._references for term in one.labels)
+        wanted = {self._whole, *self.words, *labels}
 
-        def shown(job: Any, error: LastError) -> set[str]:
+        def shown(job: Any, error: LastError) -> set[Term]:
             # No term contains NUL, so none matches across two texts.
             texts = "\0".join(text_search.shown_texts(job, error))
-            return {term for term, folded in terms.items() if folded in texts}
+            return {term for term in wanted if term.is_in(texts)}
 
         options["with_secrets"] = self.with_secrets
         return read_masked(self.alias, ids, shown, len(ids), **options)
@@ -100,15 +147,24 @@ class WordSearch:
     def by_text(self, jobs: JobQuerySet, shown: Shown, *, with_attempts: bool) -> Q:
         """Return the condition for those of these jobs that match other than by their ID."""
 
-        def matches(term: str) -> Q:
-            is_shown = Q(Among(pk for pk, terms in shown.items() if terms and term in terms))
-            is_stored = text_search.has_stored_text(
-                term, with_secrets=self.with_secrets, with_attempts=with_attempts
-            )
-            return is_shown | self._named[term] | is_stored
+        def has_text(term: Term) -> Q:
+            ids = [pk for pk, own in shown.items() if own and term in own]
+            # An empty Among is NULL, and so is its negation.
+            found = Q(Among(ids)) if ids else Q(pk__in=[])
+            if self.with_secrets:
+                found |= text_search.has_unmasked_text(term, with_attempts=with_attempts)
+            return found
 
-        each = (matches(word) | self._is_about_model(word) for word in self.words)
-        return text_search.scan(jobs, matches(self.text) | reduce(and_, each, Q()))
+        def matches(term: Term) -> Q:
+            return self._named[term.text] | text_search.has_stored_name(term) | has_text(term)
+
+        each = (matches(word) | self._is_about_model(word.text) for word in self.words)
+        found = matches(self._whole) | reduce(and_, each, Q())
+        if checks := [_is_consistent(one, has_text) for one in self._references]:
+            # CASE keeps the planner from testing every job for the references first.
+            checked = When(found, then=reduce(and_, checks))
+            found = Q(Case(checked, default=False, output_field=BooleanField()))
+        return text_search.scan(jobs, found)
 
     def by_index(self, jobs: JobQuerySet, *, with_attempts: bool, until: float) -> Q:
         """Return the condition for the `candidates` among these jobs that match."""
@@ -126,11 +182,8 @@ class WordSearch:
 
     def indirect(self, matches: Iterable[Any]) -> list[Any]:
         """Return the summarized matches that only their ID or an earlier error can explain."""
-        unclear = {
-            job.pk: job
-            for job in matches
-            if self.text not in job.summary.arguments and self.text not in job.summary.error_message
-        }
+        rows = ((job, f"{job.summary.arguments}\0{job.summary.error_message}") for job in matches)
+        unclear = {job.pk: job for job, row in rows if not self._whole.is_in(row.casefold())}
         if not (shown := self.read(list(unclear))):
             return []
         jobs = self._jobs(shown)
@@ -140,8 +193,8 @@ class WordSearch:
     def suggestions(self, paths: Iterable[str]) -> list[str]:
         """Return the text with a part of a task's name, such as "invoice", completed."""
         names = sorted({path.rpartition(".")[2] for path in paths})
-        words = self.words or [self.text]
-        quoted = [f'"{word}"' if " " in word else word for word in words]
+        words = [word.text for word in self.words] or [self.text]
+        quoted = list(map(_typed, self.words))
         found = [
             " ".join([*quoted[:at], name, *quoted[at + 1 :]])
             for at, word in enumerate(words)
@@ -162,9 +215,29 @@ class WordSearch:
         return Job.objects.using(self.alias).filter(Among(ids))
 
 
-def _split(text: str) -> list[str]:
+def _is_consistent(reference: Reference, has_text: Callable[[Term], Q]) -> Q:
+    """Leave out the jobs that have both words of "order 42", but belong to another order."""
+    this_one, any_one = map(has_text, reference.labels)
+    may_be_meant = ~any_one
+    if text_search.model_labels(reference.name):
+        # A model's name needs its key beside it, unless it also names the task or the error.
+        may_be_meant &= text_search.has_stored_name(Term(reference.name))
+    by_text = ~text_search.is_about_other(*reference) & (this_one | may_be_meant)
+    return text_search.is_about(*reference) | by_text
+
+
+def _split(text: str) -> list[Term]:
+    # In a call, quotes only mark a string.
+    quoted = terms.unquoted if _CALL.fullmatch(text) else Term
     words = (
-        double or single or re.sub(r"^#(?=\d)", "", bare.strip("'"))
-        for double, single, bare in _WORD.findall(text)
+        quoted(double or single)
+        if double or single
+        else terms.unquoted(pair or re.sub(r"^#(?=\d)", "", bare.strip("'")))
+        for pair, double, single, bare in _WORD.findall(text.translate(_STRAIGHT))
     )
-    return list(dict.fromkeys(filter(str.strip, words)))
+    return [word for word in words if word.text.strip()]
+
+
+def _typed(word: Term) -> str:
+    """Return a word as it has to be typed."""
+    return word.text if _split(word.text) == [word] else f'"{word.text}"'

@@ -1,0 +1,109 @@
+"""How one term of the admin's search is compared with a text.
+
+A word that may identify a customer matches only as a whole, because people cancel all the jobs
+that a search lists. The patterns apply to lowercase text, and must mean the same in Python,
+PostgreSQL, MariaDB and MySQL. Typed text enters a pattern only through `re.escape`.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import cached_property
+
+# A word with a digit, an address, or a name with a value. A date may be the start of a time.
+_IDENTIFIER = re.compile(r"(?!\d{4}-\d\d-\d\d(t[\d:]*)?$).*[0-9@=]")
+_HEX = "[0-9a-f]"
+# Not \w: it differs between the databases, and Chinese has no spaces around a number.
+_LETTER = "[0-9a-z]"
+_ADDRESS = "[-+_0-9a-z\u00df-\u024f]"
+
+# What makes a number a part of something else: a decimal, a time, a negative number or a UUID.
+_BEFORE_NUMBER = ("[0-9][-:./]", "^-", r"[\x00 =:,(\[]-", f"{_HEX}{{8}}-", f"-{_HEX}{{4}}-")
+_AFTER_NUMBER = f"(?![-:./][0-9]|-{_HEX}{{4}}-{_HEX}{{4}}-)"
+_BEFORE_LINE_NUMBER = ("[,:] line ", "[.]py:")
+
+# What may stand between a name and its number, as in `order #7`, `order_ids=[3, 7]` and
+# `"order": {"id": 7}`.
+_GAP = r"""[- _"'=:#/(\{\\]{0,6}"""
+_ID = f"(?:{_GAP}(?:id|pk|no|number)s?)"
+_LIST = r"""(?:\[[0-9"', ]*)?"""
+
+
+@dataclass(frozen=True)
+class Term:
+    """A text, and what may surround it. By default, it matches any part of a word."""
+
+    text: str
+    # Lookbehinds that are tested after the first character, so that engines can skip ahead to it.
+    before: str = ""
+    after: str = ""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether it matters what surrounds the text."""
+        return bool(self.before or self.after)
+
+    def pattern(self, form: str) -> str:
+        """Return the regular expression for one lowercase spelling of the text."""
+        # Arguments are shown with double quotes, and most errors have single ones.
+        rest = re.sub("[\"']", "[\"']", re.escape(form[1:]))
+        return f"{re.escape(form[:1])}{self.before}{rest}{self.after}"
+
+    def is_in(self, folded: str) -> bool:
+        """Return whether a case-folded text contains the term."""
+        if self.is_whole:
+            return bool(self._compiled.search(folded))
+        return self.text.casefold() in folded
+
+    @cached_property
+    def _compiled(self) -> re.Pattern[str]:
+        return re.compile(self.pattern(self.text.casefold()))
+
+
+def unquoted(text: str) -> Term:
+    """Return the term for a text without quotes: no identifier may continue past its ends."""
+    words = text.lower().split() or [""]
+    return Term(text, _before(words[0]), _after(words[-1]))
+
+
+def labelled(name: str, key: str) -> Term:
+    """Return the term for a name that is followed by this key, as in `order_id=42`."""
+    value = f"(?<![0-9]){re.escape(key.lower())}{_end(key.lower())}"
+    return Term(name, _not_after("[a-z]"), f"s?{_ID}?{_GAP}{_LIST}{value}")
+
+
+def with_any_id(name: str) -> Term:
+    """Return the term for a name that is followed by any numeric ID, as in `order_id=7`."""
+    suffix = "" if name.lower().endswith(("_id", "_pk")) else _ID
+    return Term(name, _not_after("[a-z]"), f"{suffix}{_GAP}{_LIST}[0-9]")
+
+
+def _before(word: str) -> str:
+    if not (_IDENTIFIER.match(word) and re.match(r"\w", word)):
+        return ""
+    if re.match(r"\w+=", word):
+        return _not_after("[_0-9a-z]")
+    if "@" in word:
+        return f"{_not_after(_ADDRESS)}(?<!{_LETTER}[.'].)"
+    others = (*_BEFORE_NUMBER, *_BEFORE_LINE_NUMBER) if re.match(r"[0-9]+\b", word) else ()
+    # In stored JSON, a character outside ASCII ends with a hexadecimal digit.
+    start = rf"(?:{_not_after(_LETTER)}|(?<=\\u{_HEX}{{4}}.))"
+    return start + "".join(f"(?<!{one}.)" for one in others)
+
+
+def _not_after(characters: str) -> str:
+    # The letter of an escaped line break or tab belongs to no word.
+    return rf"(?:(?<!{characters}.)|(?<=\\[nrt].))"
+
+
+def _after(word: str) -> str:
+    return _end(word) if _IDENTIFIER.match(word) and word[-1].isalnum() else ""
+
+
+def _end(word: str) -> str:
+    if "@" in word:
+        return f"(?![-.]?{_LETTER})"
+    # The first group of a UUID is often used as its short form.
+    is_number = word[-1].isdecimal() and not re.fullmatch(f"(?=.*[a-f]){_HEX}{{8}}", word)
+    return f"(?!{_LETTER}){_AFTER_NUMBER if is_number else ''}"
