@@ -187,12 +187,14 @@ def _tally(batch: _Batch, group: Sequence[Event]) -> None:
     move = first.move
     if move is moves.ACK and first.job.is_retried_by_successor:
         move = moves.RETRY
-    if move not in COLUMNS:
+    if move not in COLUMNS and not any(map(SECONDS, group)):
         return
     # By the database's clock, if the duration is known.
     began = cast(datetime, first.job.leased_at) if first.seconds else datetime.now(UTC)
     minute = (began + timedelta(seconds=first.seconds)).replace(second=0, microsecond=0)
     task_counters.tally(batch.tasks, group, move, minute)
+    if move not in COLUMNS:
+        return
     counts = batch.queues.setdefault((first.job.queue, minute), defaultdict(float))
     for name in COLUMNS[move]:
         counts[name] += len(group)

@@ -31,15 +31,24 @@ CHUNK = 1000
 def tally(
     minutes: TaskMinutes, events: Iterable[Event], move: sql.Transition | None, minute: datetime
 ) -> None:
-    """Count attempts that ended alike, under the names that the lists of jobs show."""
-    settings = conf.current()
+    """Count runs that ended alike, under the names that the lists of jobs show."""
+    settings, is_success = conf.current(), move is moves.ACK
+    by_task = defaultdict(list)
     for event in events:
-        if not (name := settings.task_or_handler(event.job.task, event.job.queue)):
+        job = event.job
+        if not (is_success and job.only_published):
+            by_task[job.task, job.queue].append(event.seconds)
+    for (task, queue), times in by_task.items():
+        if not (name := settings.task_or_handler(task, queue)):
             continue
-        if move is not moves.ACK:
-            minutes[name, minute].add_failure(event.seconds, is_dead=move is moves.BURY)
-        elif not event.job.only_published:
-            minutes[name, minute].add_success(event.seconds)
+        if is_success:
+            minutes[name, minute].add_success(*times)
+        elif move is moves.RETRY or move is moves.BURY:
+            for seconds in times:
+                minutes[name, minute].add_failure(seconds, is_dead=move is moves.BURY)
+        elif any(times):
+            # A run that was suspended or interrupted is no attempt, but it has taken time.
+            minutes[name, minute].run_seconds += sum(times)
 
 
 def try_to_add(alias: str, minutes: TaskMinutes) -> Error | None:

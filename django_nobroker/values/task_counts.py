@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,7 +27,7 @@ class TaskCounts:
     failed: int = 0
     dead: int = 0
     run_seconds: float = 0.0
-    # These two cover only successful attempts. The keys are bucket numbers, as in JSON.
+    # These two cover only the last run of a successful attempt. The keys are bucket numbers.
     longest: float = 0.0
     histogram: dict[str, int] = field(default_factory=dict)
 
@@ -41,13 +42,14 @@ class TaskCounts:
         histogram = json.dumps(self.histogram, separators=(",", ":"))
         return {name: getattr(self, name) for name in COLUMNS} | {"histogram": histogram}
 
-    def add_success(self, seconds: float) -> None:
-        """Count an attempt that succeeded."""
-        self.done += 1
-        self.run_seconds += seconds
-        self.longest = max(self.longest, seconds)
-        bucket = str(round(BUCKETS_PER_DOUBLING * math.log2(max(seconds, SHORTEST))))
-        self.histogram[bucket] = self.histogram.get(bucket, 0) + 1
+    def add_success(self, *times: float) -> None:
+        """Count one or more attempts that succeeded, given their seconds."""
+        self.done += len(times)
+        self.run_seconds += sum(times)
+        self.longest = max(self.longest, *times)
+        buckets = [round(BUCKETS_PER_DOUBLING * math.log2(max(one, SHORTEST))) for one in times]
+        for bucket, count in Counter(buckets).items():
+            self.histogram[str(bucket)] = self.histogram.get(str(bucket), 0) + count
 
     def add_failure(self, seconds: float, *, is_dead: bool = False) -> None:
         """Count an attempt that failed."""

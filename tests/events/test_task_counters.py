@@ -57,7 +57,13 @@ class CountingTests(Counted, TestCase):
         for _ in range(2):
             write(finish(Bench(), None, Snooze(600), Reject("no")))
         self.assertCounted(2, 2, 2)
-        self.assertEqual(scrape()[f'nobroker_task_run_seconds_total{{task="{NAME}"}}'], 8)
+        self.assertEqual(scrape()[f'nobroker_task_run_seconds_total{{task="{NAME}"}}'], 12)
+
+    def test_suspended_run_adds_only_to_the_total_time(self):
+        write(finish(Bench(), Snooze(600)))
+        self.assertCounted(0)
+        counts = task_stats.report("default", periods.HOUR).tasks[NAME].current
+        self.assertEqual((counts.run_seconds, counts.run_time(50)), (2, None))
 
     @override_settings(NOBROKER={})
     def test_job_without_task_or_handler_setting_counts_only_for_its_queue(self):
