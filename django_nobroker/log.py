@@ -44,10 +44,10 @@ class JobLogHandler(logging.Handler):
         """Add a record to the log of the running job, if there is one."""
         if (log := current.get()) is None or log.job is None:
             return
-        if record.funcName == "log_task_started" and record.name in _TASK_LOGGERS:
-            # Django's "state=RUNNING" would give every job a log.
-            return
         try:
+            if record.name in _TASK_LOGGERS and record.getMessage().endswith(" state=RUNNING"):
+                # This line of Django's would give every job a log.
+                return
             message = str(self.format(record))
         except Exception as error:
             template = record.msg if isinstance(record.msg, str) else type(record.msg).__name__

@@ -29,6 +29,8 @@ SHOWN_ONLY = "not-run"
 NEEDS_TASKS = "tasks"
 # Mark of a file that `test_new_project` runs with pytest.
 PYTEST = "pytest"
+# Mark of settings that change the logging of a process, and that `tests.logs` runs in a worker.
+LOGGING = "logging"
 # Mark of settings that a reader uses instead of those of other pages.
 ALTERNATIVE = "alternative"
 
@@ -59,7 +61,7 @@ class Play(contextlib.ExitStack):
     def run(self):
         """Run every block of the page."""
         for block in self.page.of("python", "pycon"):
-            if {SHOWN_ONLY, PYTEST} & {*block.marks} or (
+            if {SHOWN_ONLY, PYTEST, LOGGING} & {*block.marks} or (
                 NEEDS_TASKS in block.marks and not SUPPORTED
             ):
                 continue

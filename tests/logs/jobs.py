@@ -32,3 +32,18 @@ async def count_async(name):
 def hang():
     logger.warning("Calling the bank.")
     time.sleep(DEADLINE)
+
+
+@task
+def report_failure(library):
+    import loguru
+    import structlog
+
+    loggers = {"logging": logger, "structlog": structlog.get_logger(), "loguru": loguru.logger}
+    if chosen := loggers.get(library):
+        chosen.info(f"Trying {library}.")
+        divisor = "local" + "value"
+        try:
+            1 / divisor
+        except TypeError:
+            chosen.exception(f"Failed in {library}.")

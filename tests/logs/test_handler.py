@@ -154,6 +154,12 @@ class HandlerTests(Quiet, TestCase):
         self.assertEqual(statements(10, 0), idle)
         self.assertIn(statements(10, 10) - idle, range(1, 11))
 
+    def test_handler_that_is_on_no_logger_prints_nothing(self):
+        record = logging.makeLogRecord({"name": logger.name, "levelno": logging.ERROR})
+        with mock.patch.object(logging, "lastResort", level=logging.WARNING) as fallback:
+            JobLogHandler().handle(record)
+        fallback.handle.assert_not_called()
+
     def test_warnings_are_printed_unless_there_is_another_handler(self):
         with mock.patch.object(logging, "lastResort", level=logging.WARNING) as fallback:
             logger.info("quiet")

@@ -10,7 +10,7 @@ from tests.concurrency.stage import ProcessTestCase
 from tests.support.logs import messages
 from tests.support.roles import Role
 
-from .jobs import count, count_async, hang
+from .jobs import count, count_async, hang, report_failure
 
 
 class WorkerTests(ProcessTestCase):
@@ -31,6 +31,19 @@ class WorkerTests(ProcessTestCase):
     @tag("smoke")
     def test_each_line_belongs_to_its_job(self):
         self.assert_own_lines([count, count_async] * 30, "--processes=2", "--concurrency=4")
+
+    def test_recipes_store_and_print_each_record_once(self):
+        results = {one: report_failure.enqueue(one) for one in ("logging", "structlog", "loguru")}
+        silent = report_failure.enqueue("none")
+        said = self.worker(None, "--settings=tests.logs.recipe_settings", "--burst").wait()
+        for library, result in results.items():
+            with self.subTest(library):
+                [[info, error]] = messages(result)
+                self.assertEqual(info.strip(), f"Trying {library}.")
+                self.assertEqual((error.count("TypeError"), error.count("localvalue")), (1, 0))
+                self.assertEqual(said.count(f"Failed in {library}."), 1)
+        self.assertIn(f"INFO job={results['logging'].id} Trying", said)
+        self.assertEqual(messages(silent), [])
 
     def test_forked_workers_store_lines(self):
         self.assert_own_lines([count, count_async] * 3, "--processes=2", "--preload")
