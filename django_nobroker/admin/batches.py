@@ -68,10 +68,13 @@ ACTIONS = (
     BatchAction(
         "resume",
         RETRY,
-        lambda batch: batch.retry(cancelled=True),
+        lambda batch: batch.retry(cancelled=True, keep_times=True),
         _("Resume"),
         _("Retry the cancelled and dead jobs of this batch?"),
-        _("Its cancelled dependants wait for it again. Skipped members are not retried."),
+        _(
+            "Scheduled jobs keep their times, and cancelled dependants wait for the batch again. "
+            "Skipped members are not retried."
+        ),
         for_members=(State.CANCELLED,),
         is_in_list=False,
     ),

@@ -16,8 +16,9 @@ from django.utils.translation import gettext_lazy as _
 
 from .. import transitions
 from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Job, JobQuerySet, State
-from ..reports.figures import about, number
+from ..reports.figures import about, counted, number
 from ..reports.jobs.states import status_of
+from ..transitions.operate import cancelled_while_scheduled
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
@@ -87,6 +88,8 @@ class Operation:
     refusal: Any = ""
     # What to say of jobs that another request got to first, as after a double click.
     already: Any = ""
+    # Returns what else the user should know about its effect on these jobs, or "".
+    note: Callable[[JobQuerySet], str] = lambda jobs: ""
 
     @property
     def action(self) -> str:
@@ -135,11 +138,22 @@ class Operation:
         return text % params
 
 
+def _kept_times(jobs: JobQuerySet) -> str:
+    text = ngettext_lazy(
+        "%(count)s cancelled job keeps its scheduled time. To start it sooner, use “Run now”.",
+        "%(count)s cancelled jobs keep their scheduled times. To start them sooner, use “Run now”.",
+        "number",
+    )
+    count = cancelled_while_scheduled(jobs).count()
+    return counted(text, count) if count else ""
+
+
 RETRY = Operation(
     name="retry",
     permission="retry_job",
     states=(State.DEAD, State.CANCELLED),
-    run=transitions.requeue,
+    run=partial(transitions.requeue, keep_times=True),
+    note=_kept_times,
     stepper=transitions.requeue_for,
     label=_("Retry"),
     became=_("ready, attempts reset"),

@@ -294,15 +294,16 @@ class Batch:
 
     @alters_data
     @closes_broken_connections
-    def retry(self, *, cancelled: bool = False) -> int:
+    def retry(self, *, cancelled: bool = False, keep_times: bool = False) -> int:
         """Requeue the dead members, and dependants that were cancelled because of members.
 
-        With `cancelled`, cancelled members are requeued too. Returns the number of jobs.
+        With `cancelled`, cancelled members are requeued too, and with `keep_times`, the scheduled
+        ones among them go back to their times. Returns the number of jobs.
         """
         from ..transitions import batches
 
         self.check_exists()
-        return batches.retry(self, cancelled=cancelled)
+        return batches.retry(self, cancelled=cancelled, keep_times=keep_times)
 
     @alters_data
     @closes_broken_connections
@@ -323,9 +324,9 @@ class Batch:
         return await sync_to_async(self.cancel)(terminate=terminate)
 
     @alters_data
-    async def aretry(self, *, cancelled: bool = False) -> int:
+    async def aretry(self, *, cancelled: bool = False, keep_times: bool = False) -> int:
         """Call `retry()` from async code."""
-        return await sync_to_async(self.retry)(cancelled=cancelled)
+        return await sync_to_async(self.retry)(cancelled=cancelled, keep_times=keep_times)
 
     @alters_data
     async def askip(self) -> int:

@@ -122,11 +122,22 @@ class JobQuerySet(models.QuerySet["Job"]):
 
     @alters_data
     @closes_broken_connections
-    def retry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
-        """Requeue the dead and cancelled jobs, due after `delay` and spread over `spread`."""
+    def retry(
+        self,
+        *,
+        delay: float | timedelta = 0,
+        spread: float | timedelta = 0,
+        keep_times: bool = False,
+    ) -> int:
+        """Requeue the dead and cancelled jobs, due after `delay` and spread over `spread`.
+
+        With `keep_times`, a job that was cancelled while scheduled is due no earlier than it was.
+        """
         from .. import transitions
 
-        return transitions.requeue(self._changeable(), delay=delay, spread=spread)
+        return transitions.requeue(
+            self._changeable(), delay=delay, spread=spread, keep_times=keep_times
+        )
 
     @alters_data
     @closes_broken_connections
@@ -166,9 +177,15 @@ class JobQuerySet(models.QuerySet["Job"]):
         return await sync_to_async(self.cancel)(terminate=terminate)
 
     @alters_data
-    async def aretry(self, *, delay: float | timedelta = 0, spread: float | timedelta = 0) -> int:
+    async def aretry(
+        self,
+        *,
+        delay: float | timedelta = 0,
+        spread: float | timedelta = 0,
+        keep_times: bool = False,
+    ) -> int:
         """Call `retry()` from async code."""
-        return await sync_to_async(self.retry)(delay=delay, spread=spread)
+        return await sync_to_async(self.retry)(delay=delay, spread=spread, keep_times=keep_times)
 
     @alters_data
     async def arun_now(self) -> int:

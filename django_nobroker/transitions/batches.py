@@ -62,7 +62,9 @@ def _size(batch: Batch) -> int:
     return batch.tickets.filter(state__in=Ticket.MEMBER_STATES).count()
 
 
-def retry(batch: Batch, *, cancelled: bool = False, only: Q | None = None) -> int:
+def retry(
+    batch: Batch, *, cancelled: bool = False, keep_times: bool = False, only: Q | None = None
+) -> int:
     """Requeue the dead members, or the cancelled ones too, then their dependants; return how many.
 
     Skipped members stay as they are, and discarded ones are skipped. `only` narrows the members.
@@ -72,7 +74,8 @@ def retry(batch: Batch, *, cancelled: bool = False, only: Q | None = None) -> in
     skipped = own.filter(PerRow(gate=batch.gate, state=Ticket.State.SKIPPED))
     jobs = batch.jobs.filter(PerRow(~Exists(skipped)) if cancelled else Q(state=State.DEAD))
     jobs = jobs.filter(only or Q())
-    return operate.requeue(jobs) + dependants.revive(batch.alias, dependants.gates_of(batch))
+    count = operate.requeue(jobs, keep_times=keep_times)
+    return count + dependants.revive(batch.alias, dependants.gates_of(batch))
 
 
 def skip(batch: Batch) -> int:

@@ -91,7 +91,7 @@ def revive(alias: str, gates: Collection[str], *, of_cancelled_batches: bool = T
                 jobs = jobs.exclude(last_error__contains=_BATCH_CANCELLED)
             found = list(jobs.values_list("pk", flat=True))
             held = members.behind_cancelled(alias, found, Ticket.DEPENDENT)
-            count += operate.requeue(jobs.filter(pk__in=set(found) - held))
+            count += operate.requeue(jobs.filter(pk__in=set(found) - held), keep_times=True)
             has_left |= bool(held)
         # A job with several parents may have been reached before the last of them.
         has_left &= count > before

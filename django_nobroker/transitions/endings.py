@@ -42,6 +42,8 @@ class Dropped(NamedTuple):
     queue: str
     reason: Exception
     merged_into: int | None = None
+    # Seconds until it would have been due. A retry can restore that time.
+    delay: float = 0.0
 
 
 def cancel(jobs: JobQuerySet, ids: Sequence[int], **values: Any) -> int:
@@ -57,7 +59,8 @@ def drop(alias: str, jobs: Sequence[Dropped]) -> None:
     rows = []
     for job in jobs:
         failure = Failure.of(job.reason)
-        rows.append((job.id, job.fence, failure.error_class, failure.message, job.merged_into))
+        error = failure.error_class, failure.message
+        rows.append((job.id, job.fence, *error, job.merged_into, job.delay))
     moved = sql.dialect(connections[alias]).move(connections[alias], DROP, rows)
     reasons = Counter((job.queue, type(job.reason)) for job in jobs if job.id in moved)
     ended(alias, State.CANCELLED, list(moved), reasons=reasons)

@@ -160,10 +160,10 @@ DROP = Transition(
     "drop",
     lambda given: {
         **ending(State.CANCELLED),
-        "available_at": Now(),
+        "available_at": Ahead(given("delay")),
         **{name: given(name) for name in ("error_class", "last_error", "merged_into")},
     },
-    {"error_class": "text", "last_error": "text", "merged_into": "integer"},
+    {"error_class": "text", "last_error": "text", "merged_into": "integer", "delay": "float"},
 )
 CANCEL = Transition("cancel", lambda given: {**_FREE, **_GIVE_BACK, **ending(State.CANCELLED)})
 EXTEND = Transition(

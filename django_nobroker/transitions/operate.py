@@ -18,7 +18,8 @@ from numbers import Real
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import FloatField, Value
+from django.db.models import Exists, F, FloatField, OuterRef, Q, Value
+from django.db.models.functions import Greatest
 
 from .. import sql
 from ..clock import Ahead, Now
@@ -113,6 +114,7 @@ def requeue(
     *,
     delay: float | timedelta = 0.0,
     spread: float | timedelta = 0.0,
+    keep_times: bool = False,
     on_progress: OnProgress | None = None,
     tell: OnProgress | None = None,
 ) -> int:
@@ -120,6 +122,7 @@ def requeue(
 
     They are due after `delay` seconds, spread over the next `spread` seconds. A job that
     waits for one that remains cancelled is left out, since it would be cancelled again at once.
+    With `keep_times`, a job that was cancelled while scheduled is due no earlier than it was.
     """
     jobs = jobs.for_write()
     first = seconds_of(delay, "delay", at_least=0.0)
@@ -128,21 +131,34 @@ def requeue(
     if seconds:
         wait = sql.RandomPerRow() * Value(seconds, output_field=FloatField())
         due = Ahead(Value(first, output_field=FloatField()) + wait)
-    return make_ready(
-        jobs.filter(state__in=[State.DEAD, State.CANCELLED]), due, on_progress or tell
-    )
+    jobs = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
+    return make_ready(jobs, due, on_progress or tell, keep_times=keep_times)
 
 
-def make_ready(jobs: JobQuerySet, due: Any = None, on_progress: OnProgress | None = None) -> int:
+def cancelled_while_scheduled(jobs: JobQuerySet) -> JobQuerySet:
+    """Return the cancelled jobs whose time has yet to come, unless that is only a backoff."""
+    later = jobs.filter(state=State.CANCELLED, attempts=0, unknown_since=None)
+    # A suspended job may have been sent its message since. If not, it suspends itself again.
+    has_steps = Exists(Step.objects.filter(job=OuterRef("pk")))
+    return later.filter(Q(started_at=None) | ~has_steps, available_at__gt=Now())
+
+
+def make_ready(
+    jobs: JobQuerySet,
+    due: Any = None,
+    on_progress: OnProgress | None = None,
+    *,
+    keep_times: bool = False,
+) -> int:
     """Give jobs that have ended a fresh set of attempts; return how many."""
-    alias, values = jobs.db, {**_AFRESH, "available_at": due or Now()}
+    alias, reset = jobs.db, partial(_reset, due=due or Now(), keep_times=keep_times)
     dialect, every_job = sql.dialect(connections[alias]), Job.objects.using(alias).all()
     # The jobs that were left out in this pass. Their dependencies may come later in it.
     left: set[int] = set()
 
     def change(gated: inbox.Gated, ids: list[int]) -> int:
         if not any(gated.values()):
-            return dialect.update(jobs, ids, values)
+            return reset(jobs, ids)
         ids = list(dialect.with_ids(jobs, ids).values_list("pk", flat=True))
         left.update(held := members.behind_cancelled(alias, ids))
         ids = [pk for pk in ids if pk not in held]
@@ -151,7 +167,7 @@ def make_ready(jobs: JobQuerySet, due: Any = None, on_progress: OnProgress | Non
             error_class=members.DEPENDENCY_CANCELLED
         )
         followers.update(error_class="", last_error=None)
-        return dialect.update(every_job, ids, values)
+        return reset(every_job, ids)
 
     count, found = 0, (gated for gated, _ in chunks(jobs))
     while True:
@@ -168,6 +184,18 @@ def make_ready(jobs: JobQuerySet, due: Any = None, on_progress: OnProgress | Non
     if count:
         announce(connections[alias], [EVERY_QUEUE])
     return count
+
+
+def _reset(jobs: JobQuerySet, ids: list[int], *, due: Any, keep_times: bool) -> int:
+    dialect, values = sql.dialect(connections[jobs.db]), {**_AFRESH, "available_at": due}
+    if not keep_times:
+        return dialect.update(jobs, ids, values)
+    if dialect.has_single_writer:
+        # SQLite may refuse a transaction that reads before it writes.
+        dialect.update(jobs, ids, {"state": F("state")})
+    kept = list(cancelled_while_scheduled(dialect.with_ids(jobs, ids)).values_list("pk", flat=True))
+    count = dialect.update(jobs, kept, {**values, "available_at": Greatest("available_at", due)})
+    return count + dialect.update(jobs, sorted({*ids} - {*kept}), values)
 
 
 def restart(jobs: JobQuerySet, *, on_progress: OnProgress | None = None) -> int:

@@ -282,6 +282,7 @@ def _question(
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
         **_period(plan, jobs),
         **({} if plan.is_estimate else listed(pages, request, plan.narrowed(jobs), plan.count)),
+        "summary": operation.note(plan.narrowed(jobs)),
         "form": form,
         "causes_url": _causes_url(pages, request),
         "is_from_causes": "from_causes" in request.POST,

@@ -85,13 +85,14 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
             messages.error(request, " ".join(map(str, errors)))
         return redirect(page.address_of(request, "change", pk))
     jobs = Job.objects.using(job._state.db).filter(pk=pk, state=seen)
+    note = operation.note(jobs)
     try:
         if not operation.do(request, jobs, form.cleaned_data).changed:
             return _refused(page, request, job, operation)
     except NobrokerError as error:
         messages.error(request, str(error))
         return redirect(page.address_of(request, "change", pk))
-    messages.success(request, counted(operation.done, 1))
+    messages.success(request, f"{counted(operation.done, 1)} {note}".strip())
     is_gone = operation.flag == DELETION
     return redirect(
         page.originating_list(request)[0] if is_gone else page.address_of(request, "change", pk)

@@ -20,6 +20,7 @@ from django_nobroker.management.selecting import (
 from django_nobroker.models import NOT_DUE, JobQuerySet, State
 from django_nobroker.reports.jobs.states import Status
 from django_nobroker.transitions import batches
+from django_nobroker.transitions.operate import cancelled_while_scheduled
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
 
@@ -52,11 +53,17 @@ class Command(Verb):
             help="Requeue dead or cancelled jobs without their checkpoints, so that they start "
             "from the beginning. Changes the default state to dead.",
         )
+        how.add_argument(
+            "--keep-times",
+            action="store_true",
+            help="Undo a cancellation: jobs that were scheduled go back to their times, and "
+            "waiting jobs are left alone. Changes the default state to cancelled.",
+        )
         add_filters(parser)
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        is_special = options["restart"] or options["again"]
+        is_special = options["restart"] or options["again"] or options["keep_times"]
         if not is_special and (batch := whole_batch(alias, options)):
             question = "Retry the dead members of the batch {}, and its cancelled dependants?"
             change = partial(batches.retry, only=ended_by_now(batch.jobs, options))
@@ -69,17 +76,26 @@ class Command(Verb):
             done = jobs.filter(state=State.DONE)
             self.change_all(done, transitions.rerun, question, "retried", "done job")
             return
+        ended = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
+        if not options["keep_times"] and (early := cancelled_while_scheduled(jobs).count()):
+            self.warn(
+                f"{counted(early, 'cancelled job')} {'is' if early == 1 else 'are'} not due yet, "
+                "but will run now. To restore scheduled times instead, use --keep-times."
+            )
         if options["restart"]:
-            ended = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
             question = "Restart {} from the beginning, repeating all finished steps?"
             self.change_all(
                 ended, transitions.restart, question, "restarted", "dead or cancelled job"
             )
-            return
-        eligible = jobs.exclude(state__in=[State.LEASED, State.DONE]).exclude(
-            ~NOT_DUE, state=State.READY
-        )
-        self.change_all(eligible, retry, "Run {} now?", "retried", "job")
+        elif options["keep_times"]:
+            requeue = partial(transitions.requeue, keep_times=True)
+            self._retry(ended, requeue, "Requeue {}, keeping scheduled times?")
+        else:
+            eligible = jobs.exclude(state__in=[State.LEASED, State.DONE])
+            self._retry(eligible.exclude(~NOT_DUE, state=State.READY), retry, "Run {} now?")
+
+    def _retry(self, eligible: JobQuerySet, change: Callable[..., int], question: str) -> None:
+        self.change_all(eligible, change, question, "retried", "job")
         if left := eligible.filter(state=State.CANCELLED, gated=True).count():
             self.warn(
                 f"Left out {counted(left)} waiting for a cancelled job. Retry or skip that job "
@@ -90,6 +106,8 @@ class Command(Verb):
 def _default_state(options: dict[str, Any]) -> str:
     if options["again"]:
         return Status.DONE
+    if options["keep_times"]:
+        return Status.CANCELLED
     return Status.DEAD if options["restart"] else Status.RETRYING
 
 

@@ -271,8 +271,9 @@ class Changes:
         entry.state, entry.merged_into, entry.finished_at = State.CANCELLED, merged_into, self.now
         if merged_into is not None:
             self.merged[entry.id] = merged_into
+        delay = max(0.0, (entry.due_at - self.now).total_seconds())
         self._dropped.append(
-            endings.Dropped(entry.id, entry.fence, entry.queue, reason, merged_into)
+            endings.Dropped(entry.id, entry.fence, entry.queue, reason, merged_into, delay)
         )
 
     def flush(self) -> None:
