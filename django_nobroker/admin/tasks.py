@@ -208,5 +208,5 @@ def _texts(counts: TaskCounts) -> dict[str, str]:
         "median": duration(counts.run_time(50)),
         "p95": duration(counts.run_time(95)),
         "longest": duration(counts.run_time(100)),
-        "total": duration(counts.run_seconds if counts.attempts else None),
+        "total": duration(counts.run_seconds if counts.attempts or counts.run_seconds else None),
     }
