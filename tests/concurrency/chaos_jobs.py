@@ -138,6 +138,9 @@ def atomic_task(context, **how):
     run_atomic(context.job, **how)
 
 
+TASKS = (plain_task, single_task, coroutine_task, atomic_task)
+
+
 def enqueue_some(rng):
     """Enqueue one job, or a burst of them; return their ids."""
     with transaction.atomic():

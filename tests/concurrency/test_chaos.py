@@ -22,6 +22,7 @@ from django.db import connection, connections
 from django_nobroker import Job
 from django_nobroker.tasks import SUPPORTED
 
+from .held_tasks import TaskHolds
 from .stage import ProcessTestCase, other_sessions
 
 if SUPPORTED:
@@ -58,7 +59,9 @@ class ChaosTests(ProcessTestCase):
             kinds.append(SessionFaults(self, random.Random(f"{SEED} sessions")))
         workers = WorkerFaults(self, random.Random(f"{SEED} workers"))
         rows = RowFaults(random.Random(f"{SEED} rows"))
-        enqueued = self.enqueue_during([*kinds, workers, rows])
+        holds = TaskHolds(random.Random(f"{SEED} tasks"), *chaos_jobs.TASKS)
+        enqueued = self.enqueue_during([*kinds, workers, rows, holds])
+        holds.end()
         self.wait_until_nothing_is_left()
         memory = workers.most_memory()
         codes, bad = workers.end_all()
@@ -76,6 +79,7 @@ class ChaosTests(ProcessTestCase):
             f"workers     {len(workers.killed):6} killed, {len(workers.frozen)} frozen, "
             f"{len(crashes)} crashed by a job; ended when asked: {ends}; "
             f"{memory} MB at most\n"
+            f"tasks       {holds.count:6} times paused, throttled or resumed\n"
         )
         if connection.vendor != "sqlite":
             self.wait_for(lambda: not other_sessions(), "the end of all sessions")

@@ -23,6 +23,8 @@ from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Unique, 
 from django_nobroker.models import UNFINISHED, Ticket
 from django_nobroker.transitions.gates.admission import ROUND_SIZE
 
+from . import gated_tasks
+from .held_tasks import TaskHolds
 from .stage import DEADLINE, PREVIOUS, QUICK, ProcessTestCase
 
 TAGS = ["faults"]
@@ -68,6 +70,7 @@ class ChaosTests(ProcessTestCase):
     def test_no_gate_is_violated(self):
         self.random = random.Random(os.environ.get("CHAOS_SEED", "1"))
         self.control, self.controls = None, []
+        self.holds = TaskHolds(self.random, gated_tasks.first, gated_tasks.second)
         self.start("sql", "-m", "tests.concurrency.gated", "sql")
         if PREVIOUS:
             self.forks = False
@@ -91,6 +94,7 @@ class ChaosTests(ProcessTestCase):
         sys.stderr.write(f"\n{len(history.jobs)} jobs, {kills} kills, runs by {dict(by)}\n")
         sys.stderr.write(f"{len(previous)} of them by the earlier release\n" * bool(PREVIOUS))
         sys.stderr.write(f"{len(self.controls)} keys paused or resized\n")
+        sys.stderr.write(f"{self.holds.count} tasks paused, throttled or resumed\n")
         sys.stderr.write(f"{len(self.next_jobs)} jobs were next in a busy queue\n")
         violations = dict(history.violations())
         violations.update(history.ignored_controls(self.controls))
@@ -128,6 +132,8 @@ class ChaosTests(ProcessTestCase):
             self.keep_busy()
             self.queue.requeue_dead()
             self.operate_key()
+            if step % 3 == 1:
+                self.holds.change()
             time.sleep(self.random.uniform(0.1, 0.5))
             if workers and step % 6 == 0:
                 workers.pop(0).kill()
@@ -139,6 +145,7 @@ class ChaosTests(ProcessTestCase):
                     self.check_recall(kind)
                 until += time.monotonic() - began
         self.end_controls(force=True)
+        self.holds.end()
         return kills
 
     def check_recall(self, kind):
@@ -219,6 +226,10 @@ class ChaosTests(ProcessTestCase):
             keys["shared"] = "shared"
             options["limit"] = self.random.sample(LIMITS, 2)
         options.pop(WITHOUT, None)
+        if names and self.random.random() < 0.3:
+            task = self.random.choice(self.holds.tasks).using(**options)
+            ids = [task.enqueue(**keys, **dict(payload)).id for _ in range(number)]
+            return list(Job.objects.filter(pk__in=ids))
         return self.queue.enqueue_many([keys | dict(payload)] * number, **options)
 
     def enqueue_exclusive(self):
@@ -262,6 +273,8 @@ class History:
 
     def __init__(self, marks):
         self.jobs = Job.objects.in_bulk()
+        for job in self.jobs.values():
+            job.payload.update(job.payload.get("kwargs", {}))
         latest = {(run["start"], run["job"]): run for run in map(json.loads, marks)}
         self.runs = [SimpleNamespace(**latest[key]) for key in sorted(latest)]
         self.last_runs = {run.job: run for run in self.runs}

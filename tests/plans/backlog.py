@@ -1,6 +1,7 @@
 """A backlog that uses every feature, and what workers, a site and operators do with it."""
 
 from datetime import timedelta
+from functools import partial
 
 from django.utils import timezone
 
@@ -9,6 +10,7 @@ from django_nobroker.clock import Ahead, Now
 from django_nobroker.models import AttemptLog, Ticket
 from django_nobroker.reports.gates import Gate
 from django_nobroker.reports.jobs.states import FILTERS
+from django_nobroker.transitions import pause_task, resume_task, throttle_task
 from django_nobroker.transitions.gates import controls
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.values.chunks import chunked
@@ -114,6 +116,14 @@ class Backlog:
             for _ in range(2):
                 self._advance_clock(10)
                 poll(bench)
+
+    def hold(self):
+        enqueue("held", SIZE // 2)
+        bench = Bench(queues=["held"], concurrency=5)
+        for change in (pause_task, partial(throttle_task, count=2), resume_task):
+            change(ALIAS, echo)
+            self._advance_clock(10)
+            poll(bench)
 
     def maintain(self):
         abandoned = [job.pk for queue in ("plain", "key") for job in Queue(queue).lease(5)]

@@ -74,6 +74,7 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
         with as_worker():
             self.assert_reads_at_most(FREQUENT, backlog.work)
         self.assert_reads_at_most(by_default, backlog.call)
+        self.assert_reads_at_most(by_default, backlog.hold)
         store_logs(self)
         backlog.log()
         for work in (backlog.maintain, backlog.monitor, backlog.browse, backlog.operate):
