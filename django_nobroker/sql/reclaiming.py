@@ -2,6 +2,10 @@
 
 Workers queue up behind a statement that waits for an exclusive lock. So each wait is short, and is
 followed by a pause in which they can renew their leases.
+
+On PostgreSQL, the job table is also reindexed concurrently if the role owns it. Sizes cover all of
+the package's tables, or SQLite's file and WAL. On MySQL, they are estimates without the PROCESS
+privilege. Beside a replicator such as Litestream, a SQLite file shrinks only if most of it is free.
 """
 
 from __future__ import annotations

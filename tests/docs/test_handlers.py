@@ -60,6 +60,10 @@ class GuideTests(TransactionTestCase):
         self.assertContains(
             view(request, result.id), '"progress": 1.0, "note": "row 2", "result": 2'
         )
+        failed = import_string("shop.imports.import_rows").using(subject=self.ann).enqueue(None)
+        with self.assertLogs("django_nobroker"):
+            run_due()
+        self.assertContains(view(request, failed.id), 'TypeError"')
         request.user = AnonymousUser()
         self.assertRaises(Http404, view, request, result.id)
 

@@ -2,6 +2,10 @@
 
 These may outlive a job, and nothing else would replace one that has died. Each is touched only by
 its own thread, because no other can tell when that is safe.
+
+A connection is checked after any job starts, and never replaced while autocommit is off. With
+Django's pool, the new one may be dead too unless CONN_HEALTH_CHECKS is set. A new session lacks
+what the thread has set up with SET or an advisory lock, so in that case one query fails first.
 """
 
 from __future__ import annotations
