@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 from ..conf import current
 from ..exceptions import DatabaseNotReady
 from ..models import FORMAT_VERSION, Format
+from . import dialect
 
 KEY = "format"
 # The key of a row that names an environment begins with this. No queue has such a name.
@@ -54,9 +55,10 @@ def version(alias: str, *, newest: bool = True) -> int:
     except Error as error:
         if missing := _missing(alias):
             option = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
-            raise DatabaseNotReady(
-                f"The database {alias!r} has no {missing}: run manage.py migrate{option}."
-            ) from error
+            text = f"The database {alias!r} has no {missing}: run manage.py migrate{option}."
+            if dialect(connections[alias]).hides_forbidden_tables:
+                text += " If it exists, grant this user SELECT, INSERT, UPDATE and DELETE on it."
+            raise DatabaseNotReady(text) from error
         raise
     return stored
 
