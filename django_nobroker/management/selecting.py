@@ -29,7 +29,7 @@ MOST_SUGGESTED = 5
 def add_filters(parser: ArgumentParser) -> None:
     """Add the options in FILTERS."""
     parser.add_argument("-q", "--queue", help="Only jobs in this queue.")
-    parser.add_argument("--task", metavar="PATH", help="Only jobs for this task, by its full path.")
+    add_task(parser)
     parser.add_argument(
         "--error",
         metavar="CLASS",
@@ -38,6 +38,11 @@ def add_filters(parser: ArgumentParser) -> None:
     parser.add_argument("--like", metavar="ID", help="Only jobs that failed like this one.")
     parser.add_argument("--batch", metavar="ID", help="Only members of this batch.")
     parser.add_argument("--subject", help="Only jobs with this subject, such as shop.order:7.")
+
+
+def add_task(parser: ArgumentParser) -> None:
+    """Add --task."""
+    parser.add_argument("--task", metavar="PATH", help="Only jobs for this task, by its full path.")
 
 
 def add_yes(parser: ArgumentParser) -> None:
@@ -49,7 +54,7 @@ def select(
     verb: Verb, alias: str, options: dict[str, Any], *, state: str | None = None, **more: str | None
 ) -> JobQuerySet:
     """Return the jobs that the options choose. The jobs of a cause are fixed from here on."""
-    chosen = {name: options[name] for name in FILTERS}
+    chosen = {name: options.get(name) for name in FILTERS}
     like = chosen.pop("like")
     jobs = selection.select(alias, state=state, **chosen, **more)
     if selection.is_empty_range(more.get("since"), more.get("before")):
@@ -73,7 +78,7 @@ def _hints(alias: str, options: dict[str, Any], text: str | None) -> Iterator[st
         advice = _spellings("task", names) or _search_command(options, task)
         yield f"No recent job has exactly the task {task!r}. Try {advice}."
     jobs = Job.objects.using(alias)
-    if (subject := options["subject"]) and not jobs.filter(subject=subject).exists():
+    if (subject := options.get("subject")) and not jobs.filter(subject=subject).exists():
         names = text_search.stored_subjects(alias, subject, MOST_SUGGESTED)
         other_ways = f"the form app.model:pk, or {_search_command(options, subject)}"
         advice = _spellings("subject", names) or other_ways

@@ -10,6 +10,7 @@ from django_nobroker import transitions
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.selecting import (
     add_filters,
+    add_state,
     add_yes,
     change_batch,
     chosen_jobs,
@@ -33,6 +34,7 @@ class Command(Verb):
         parser.add_argument(
             "--terminate", action="store_true", help="Also stop running jobs, as a time limit does."
         )
+        add_state(parser)
         add_filters(parser)
         add_yes(parser)
 
@@ -43,7 +45,7 @@ class Command(Verb):
             change = partial(Batch.cancel, terminate=terminate)
             change_batch(self, batch, change, question, "cancelled")
             return
-        jobs = chosen_jobs(self, alias, options)
+        jobs = chosen_jobs(self, alias, options, state=options["state"])
         unfinished = jobs.filter(state__in=UNFINISHED)
         # A job that was cancelled without this option may still be running.
         if terminate and options["jobs"] and (count := termination.request(jobs)):

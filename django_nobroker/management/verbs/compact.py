@@ -28,7 +28,12 @@ class Command(Verb):
         warn_of_unknown(self, alias, options["queue"])
         jobs = selection.select(alias, queue=options["queue"])
         ended = jobs.filter(ended_by_now(jobs, options))
-        self.ask("Delete all done and cancelled jobs, with their results?")
+        where = f" in queue {options['queue']}" if options["queue"] else ""
+        self.ask(
+            "A deleted job's job_id no longer prevents a duplicate, so its work can run twice. "
+            "For one task, use `nobroker purge QUEUE --task PATH --state done`.\n"
+            f"Delete all done and cancelled jobs{where}, with their results?"
+        )
         result = transitions.compact(alias, ended)
         kept = jobs.count()
         before, after = result.bytes_before, result.bytes_after

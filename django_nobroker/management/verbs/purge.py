@@ -6,23 +6,31 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django_nobroker import transitions
-from django_nobroker.management.base import Verb
-from django_nobroker.management.selecting import add_state, add_yes, warn_of_unknown
-from django_nobroker.reports.search import selection
+from django_nobroker.management.base import Verb, cell
+from django_nobroker.management.selecting import (
+    add_state,
+    add_task,
+    add_yes,
+    select,
+    warn_of_unknown,
+)
 
 
 class Command(Verb):
     """Count, ask, delete."""
 
-    help = "Deletes all jobs in a queue, including running ones."
+    help = "Deletes all jobs in a queue, including running ones, or those of a state or task."
 
     def add_options(self, parser: ArgumentParser) -> None:
         parser.add_argument("queue", metavar="QUEUE", help="The queue to purge.")
         add_state(parser)
+        add_task(parser)
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         warn_of_unknown(self, alias, options["queue"])
-        jobs = selection.select(alias, state=options["state"], queue=options["queue"])
-        question = f"Delete {{}} from queue {options['queue']}, including payloads and history?"
+        jobs = select(self, alias, options, state=options["state"])
+        task = cell(options["task"]).replace("{", "{{").replace("}", "}}")
+        which = f"{{}} of {task}" if options["task"] else "{}"
+        question = f"Delete {which} from queue {options['queue']}, including payloads and history?"
         self.change_all(jobs, transitions.delete, question, "deleted", "job")
