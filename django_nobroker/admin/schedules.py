@@ -427,7 +427,7 @@ class ScheduleAdmin(BaseAdmin):
             return "–"
         when = Moment(schedule.last_at, schedule.now).short if schedule.last_at else ""
         if schedule.last_state is None:
-            return cells.two_lines(_("Deleted"), when)
+            return cells.two_lines(when or "–", _("Details no longer kept"))
         url = self.address("change", schedule.last_job, model="job")
         state = Status(schedule.last_status).label
         return cells.two_lines(format_html('<a href="{}">{}</a>', url, state), when)

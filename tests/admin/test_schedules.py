@@ -71,6 +71,12 @@ class FormTests(TestCase):
         self.assertEqual(response.status_code, 200, "it was saved")
         return response.context["adminform"].form.errors
 
+    def test_last_run_without_its_job_claims_no_outcome(self):
+        self.client.force_login(staff("view_job"))
+        add("weekly")
+        Schedule.objects.update(last_job=2**40, last_at=Ahead(-86400))
+        self.assertContains(self.client.get(LIST), "Details no longer kept")
+
     def test_schedule_is_added_changed_and_deleted(self):
         self.assertContains(self.client.get(ADD), "Payload as JSON")
         self.assertRedirects(self.client.post(ADD, filled()), LIST)
