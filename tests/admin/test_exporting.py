@@ -9,6 +9,7 @@ from django.contrib.auth.models import User
 from django.test import TestCase, override_settings
 from django.urls import reverse
 
+from django_nobroker import Queue
 from django_nobroker.admin import DeadLetterAdmin
 from django_nobroker.admin.changelist import exporting, scanning
 from django_nobroker.reports.jobs import summaries
@@ -107,12 +108,12 @@ class CsvTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
-    def download(self):
+    def download(self, url=URL):
         data = {"action": "export_csv", "_selected_action": 1, "select_across": 1, "confirmed": 1}
-        return self.client.post(URL, data)
+        return self.client.post(url, data)
 
-    def rows(self):
-        return list(csv.DictReader(io.StringIO(self.download().content.decode("utf-8-sig"))))
+    def rows(self, url=URL):
+        return list(csv.DictReader(io.StringIO(self.download(url).content.decode("utf-8-sig"))))
 
     @override_settings(TIME_ZONE="Europe/Berlin")
     def test_each_job_is_one_row(self):
@@ -131,6 +132,22 @@ class CsvTests(TestCase):
         self.assertEqual({name: rows[0][name] for name in expected}, expected)
         self.assertEqual(len(self.download().content.splitlines()), 3)
         self.assertTrue(self.download().content.startswith(b"\xef\xbb\xbfid,"))
+
+    def test_text_with_a_semicolon_is_quoted(self):
+        dead(1, last_error="550; user unknown")
+        self.assertContains(self.download(), ',"550; user unknown",')
+
+    def test_last_column_has_the_state_that_the_list_shows(self):
+        failed = Queue().enqueue(1)
+        Queue().nack(Queue().lease_one(), delay=3600)
+        for options in ({"after": failed}, {"delay": 3600}, {}):
+            Queue().enqueue(1, **options)
+        rows = self.rows(reverse("admin:nobroker_job_changelist"))
+        self.assertEqual({row["state"] for row in rows}, {"ready"})
+        self.assertEqual(
+            [row.popitem() for row in rows],
+            [("status", name) for name in ("ready", "scheduled", "blocked", "retrying")],
+        )
 
     def test_admin_without_the_json_export_refuses_csv_too(self):
         dead(1)

@@ -17,10 +17,12 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
+from ...clock import Now
 from ...models import Job
 from ...output.texts import JobTexts, printable
 from ...reports.errors.last_error import LastError, last_tracebacks
 from ...reports.figures import counted, number
+from ...reports.jobs.states import status_of
 from ..pages import sees_secrets
 from .actions import answer_fields, coverage, listed
 
@@ -48,7 +50,7 @@ PLAIN = (
 )
 TIMES = ("created_at", "available_at", "started_at", "finished_at")
 # The columns of a CSV file.
-COLUMNS = (*PLAIN, "error", "error_details", "arguments", *TIMES, "metadata", "result")
+COLUMNS = (*PLAIN, "error", "error_details", "arguments", *TIMES, "metadata", "result", "status")
 # Excel breaks a row at a cell of more than 32,767 UTF-16 units. A character may take two.
 LONGEST_CELL = 16_000
 # Where a formula could start. In many languages, a spreadsheet splits lines at semicolons.
@@ -132,7 +134,8 @@ def _fetched(alias: str, ids: list[int]) -> Iterator[tuple[Job, str]]:
     """Yield each job with its last traceback, in the order of `ids`; skip deleted jobs."""
     for start in range(0, len(ids), CHUNK):
         batch = ids[start : start + CHUNK]
-        found = {job.pk: job for job in Job.objects.using(alias).filter(pk__in=batch).iterator()}
+        rows = Job.objects.using(alias).filter(pk__in=batch).annotate(now=Now())
+        found = {job.pk: job for job in rows.iterator()}
         tracebacks = last_tracebacks(alias, {pk: job.last_error for pk, job in found.items()})
         for pk in batch:
             if pk in found:
@@ -156,19 +159,22 @@ def described(job: Job, job_texts: JobTexts, traceback: str) -> dict[str, Any]:
     }
 
 
-def _csv_row(job: Job, texts: JobTexts, fields: dict[str, Any]) -> str:
+def _csv_row(job: Any, texts: JobTexts, fields: dict[str, Any]) -> str:
     """Return a job's fields as a line, with local times in a form that spreadsheets recognize."""
     cells = fields | {
         "subject": texts.hide(job.subject or ""),
         "arguments": texts.arguments,
         "error_details": " – ".join(fields["error_details"]),
         "metadata": fields["metadata"] or None,
+        "status": status_of(job, job.now).value,
     }
     for name in filter(fields.get, TIMES):
         time = datetime.fromisoformat(fields[name])
         cells[name] = f"{timezone.localtime(time):%Y-%m-%d %H:%M:%S}"
     line = io.StringIO()
-    csv.writer(line).writerow(_cell(cells[name]) for name in COLUMNS)
+    # Quoted, because LibreOffice also splits unquoted text at semicolons.
+    writer = csv.writer(line, quoting=csv.QUOTE_NONNUMERIC)
+    writer.writerow(_cell(cells[name]) for name in COLUMNS)
     return line.getvalue()
 
 
