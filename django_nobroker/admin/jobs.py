@@ -51,6 +51,7 @@ class JobAdmin(JobListAdmin, JobPage):
     actions = (
         actions.retry,
         actions.run_now,
+        actions.priority,
         actions.rerun,
         actions.skip,
         actions.cancel,

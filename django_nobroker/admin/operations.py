@@ -247,7 +247,17 @@ PRIORITY = Operation(
     run=transitions.edit,
     label=_("Change priority"),
     became=_("priority %(priority)s"),
-    done=_("The priority was changed."),
+    done=ngettext_lazy(
+        "The priority was changed.", "The priority of %(count)s jobs was changed.", "number"
+    ),
+    question=ngettext_lazy(
+        "Change the priority of the job?", "Change the priority of %(count)s jobs?", "number"
+    ),
+    explanation=_(
+        "Jobs with a higher priority start first. The range is -100 to 100, and the default is 0. "
+        "Jobs that are enqueued later are not affected."
+    ),
+    instead=_("Only waiting and dead jobs can change their priority."),
     form=Priority,
 )
 CANCEL = Operation(

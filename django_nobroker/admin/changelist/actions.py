@@ -35,7 +35,17 @@ from ...reports import figures
 from ...reports.errors import causes
 from ...reports.figures import Moment, about, counted, number
 from ...reports.jobs.states import stored_as
-from ..operations import CANCEL, DISCARD, RERUN, RETRY, RUN_NOW, SKIP, TERMINATE, Operation
+from ..operations import (
+    CANCEL,
+    DISCARD,
+    PRIORITY,
+    RERUN,
+    RETRY,
+    RUN_NOW,
+    SKIP,
+    TERMINATE,
+    Operation,
+)
 from .filters import ROW
 
 FIELD = "plan"
@@ -68,7 +78,7 @@ class Plan:
     count: int
     first_id: int
     last_id: int
-    # When the first and the last of them ended, in ISO format; None for jobs that have not.
+    # When the first and the last of them ended, in ISO format; None unless all have ended.
     first_end: str | None = None
     last_end: str | None = None
     # May be empty for a large plan.
@@ -104,13 +114,15 @@ def plan_for(operation: str, jobs: Any) -> Plan:
     """Return the plan to do something to all these jobs."""
     found = jobs.order_by().aggregate(
         count=Count("pk"),
+        ended=Count("finished_at"),
         first_id=Min("pk"),
         last_id=Max("pk"),
         first_end=Min("finished_at"),
         last_end=Max("finished_at"),
     )
+    have_all_ended = found.pop("ended") == found["count"] > 0
     for name in ("first_end", "last_end"):
-        found[name] = found[name] and found[name].isoformat()
+        found[name] = found[name].isoformat() if have_all_ended else None
     for name in ("first_id", "last_id"):
         found[name] = found[name] or 0
     if found["count"] <= MOST_IDS:
@@ -139,6 +151,12 @@ def retry(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
 def run_now(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
     """Make delayed jobs and pending retries due now."""
     return act(pages, request, jobs, RUN_NOW)
+
+
+@admin.action(description=gettext_lazy("Change priority of selected jobs"), permissions=["retry"])
+def priority(pages: Any, request: HttpRequest, jobs: Any) -> HttpResponse | None:
+    """Let jobs start before or after the others in their queue."""
+    return act(pages, request, jobs, PRIORITY)
 
 
 @admin.action(description=gettext_lazy("Cancel selected jobs"), permissions=["cancel"])
@@ -204,7 +222,8 @@ def act(pages: Any, request: HttpRequest, jobs: Any, operation: Operation) -> Ht
 def _causes_url(pages: Any, request: HttpRequest) -> str:
     """Return the URL of the causes if the action covers one of their rows, and otherwise ""."""
     is_row = ROW in request.GET and request.POST.get("select_across") == "1"
-    return str(pages.current_list(request).toolbar.causes_url) if is_row else ""
+    toolbar = pages.current_list(request).toolbar
+    return str(toolbar.causes_url) if is_row and toolbar else ""
 
 
 def answer_fields(request: HttpRequest, action: str, **more: str) -> list[tuple[str, str]]:

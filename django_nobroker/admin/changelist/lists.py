@@ -42,12 +42,15 @@ from ..display import cells
 from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
-from . import exporting, filters, scanning
+from . import actions, exporting, filters, scanning
 from .actions import Sample, plan_in
 from .filters import ROW, JobFilter
 from .scanning import DEPTH
 from .searching import Coverage, ListSearch
 from .toolbar import Toolbar
+
+# The actions that give way to a site-wide one of the same name. Our pages depend on the others.
+REPLACED_BY_SITE = ("export_csv", "priority")
 
 
 class JobListAdmin(BaseAdmin):
@@ -88,7 +91,20 @@ class JobListAdmin(BaseAdmin):
 
     def current_list(self, request: HttpRequest) -> Any:
         """Return the list of this request. Django passes only its queryset to an action."""
-        return getattr(request, "nobroker_list", None) or self.get_changelist_instance(request)
+        found = getattr(request, "nobroker_list", None) or self.get_changelist_instance(request)
+        return found if isinstance(found, JobList) else PlainList(self)
+
+    def get_action(self, action: Any, *args: Any, **kwargs: Any) -> Any:
+        """Leave out an action of this package if the project has one of the same name."""
+        find = super().get_action
+        if _is_built_in(action):
+            name = action.__name__
+            own = [one for one in self.actions or () if getattr(one, "__name__", one) == name]
+            if any(find(one, *args, **kwargs) for one in own if not _is_built_in(one)):
+                return None
+            if name in REPLACED_BY_SITE and name in dict(self.admin_site.actions):
+                return None
+        return find(action, *args, **kwargs)
 
     def search_help(self, request: HttpRequest) -> str:
         """Return the help text of the search box."""
@@ -193,6 +209,17 @@ class JobListAdmin(BaseAdmin):
         moment = Moment(job.finished_at or job.due_at, job.now)
         is_unknown = job.summary.status == Status.BLOCKED or job.summary.awaits
         return cells.live("when", job.pk, "–" if is_unknown else cells.when(moment))
+
+
+class PlainList:
+    """What actions know of a project's own ChangeList: it has no scan limit and no causes."""
+
+    search = sample = toolbar = None
+    is_cut = False
+    coverage = Coverage()
+
+    def __init__(self, pages: JobListAdmin) -> None:
+        self.read = pages.read
 
 
 class JobList(ChangeList):
@@ -440,6 +467,10 @@ class JobList(ChangeList):
 
     def _filters(self) -> list[JobFilter]:
         return [spec for spec in self.filter_specs if isinstance(spec, JobFilter)]
+
+
+def _is_built_in(action: Any) -> bool:
+    return getattr(action, "__module__", None) in (actions.__name__, exporting.__name__)
 
 
 def _is_grouped(request: HttpRequest) -> bool:
