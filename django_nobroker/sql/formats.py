@@ -11,8 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from django.db.models import F, QuerySet, Value
-from django.db.models.lookups import Exact
+from django.db.models import F, QuerySet
 from django.db.utils import Error
 from django.utils.translation import gettext as _
 
@@ -48,10 +47,7 @@ def version(alias: str, *, newest: bool = True) -> int:
         found = Format.objects.using(alias).filter(key=KEY).values_list("version", flat=True)
         stored = found.first() or FORMAT_VERSION
         if newest:
-            # Select every column of this release, but no row.
-            for model in apps.get_app_config("nobroker").get_models():
-                if not model._meta.proxy:
-                    list(model._base_manager.using(alias).filter(Exact(Value(0), 1)))
+            _select_every_column(alias)
     except Error as error:
         if missing := _missing(alias):
             option = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
@@ -61,6 +57,20 @@ def version(alias: str, *, newest: bool = True) -> int:
             raise DatabaseNotReady(text) from error
         raise
     return stored
+
+
+def _select_every_column(alias: str) -> None:
+    """Send one statement that names every column of this release, and reads no row."""
+    connection, parts = connections[alias], []
+    quote = connection.ops.quote_name
+    for model in apps.get_app_config("nobroker").get_models():
+        if not model._meta.proxy:
+            table = quote(model._meta.db_table)
+            # Without the table, SQLite would take an unknown column for a string.
+            columns = (f"{table}.{quote(str(one.column))}" for one in model._meta.concrete_fields)
+            parts.append(f"SELECT 1 FROM (SELECT {', '.join(columns)} FROM {table} WHERE 0 = 1) t")
+    with connection.cursor() as cursor:
+        cursor.execute(" UNION ALL ".join(parts))
 
 
 def _missing(alias: str) -> str | None:
