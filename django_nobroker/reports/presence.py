@@ -7,6 +7,7 @@ worker is a problem only after WORKER_GRACE.
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
@@ -65,6 +66,22 @@ class Presence:
     def count(self, queue: str) -> int:
         """Return how many workers are up that serve a queue."""
         return len(self._serving(queue))
+
+    def filters(self, queue: str) -> list[QueueFilter]:
+        """Return what each worker of a queue serves, unless it is stopping."""
+        return [worker.served for worker in self._serving(queue) if not worker.is_stopping]
+
+    def served_before(self, queue: str, others: Collection[str]) -> list[str]:
+        """Return the `others` that come before a queue, provided that one does at every worker."""
+        earlier = [
+            {
+                name
+                for name in others
+                if one.serves(name) and one.position(name) < one.position(queue)
+            }
+            for one in self.filters(queue)
+        ]
+        return sorted(set().union(*earlier)) if all(earlier) else []
 
     def all_are_stopping(self, queue: str) -> bool:
         """Return whether a queue has workers, but none that will start another job."""

@@ -47,6 +47,20 @@ class WaitingTests(TestCase):
         order = [self.queue.lease_one().payload for _ in range(4)]
         self.assertEqual(order, [5, 1, 2, 3])
 
+    def test_busy_queue_is_named_if_every_worker_prefers_it(self):
+        WorkerProcess.objects.update(queues="reports, emails")
+        job = self.queue.enqueue(1)
+        Queue("unserved").enqueue(1)
+        self.assertEqual(whys(job), [WaitReason.NEXT])
+        Queue("reports").enqueue(1)
+        [reason] = reasons.reasons(job, Job.objects.values_list(Now(), flat=True)[0])
+        self.assertIn("first serves reports, where", reason)
+        transitions.pause("default", "reports")
+        self.assertEqual(whys(job), [WaitReason.NEXT])
+        transitions.resume("default", "reports")
+        serve("*")
+        self.assertEqual(whys(job), [WaitReason.NEXT])
+
     def test_job_with_a_lost_lease_is_ranked_by_its_due_time(self):
         first, lost, last = self.queue.enqueue_many(range(3))
         for number, job in enumerate((first, lost, last)):

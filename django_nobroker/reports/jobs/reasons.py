@@ -48,6 +48,7 @@ class WaitReason(Enum):
     NO_HANDLER = auto()
     TAKES_TURNS = auto()
     BEHIND = auto()
+    OTHER_QUEUES = auto()
     NEXT = auto()
 
 
@@ -60,7 +61,7 @@ class Wait:
     who: str = ""
     # Capped at MOST_AHEAD + 1.
     ahead: int = 0
-    # For BLOCKED and TASK_HELD, the whole explanation; for MESSAGE, its name.
+    # For BLOCKED and TASK_HELD, the whole explanation; for MESSAGE and OTHER_QUEUES, the names.
     detail: str = ""
 
 
@@ -74,10 +75,11 @@ def obstacles(job: Job, now: datetime) -> list[Wait]:
     if job.state != State.READY:
         return []
     found = _awaited(job, now) or [*_gate(job, now), *_delay(job, now)]
-    found = [*_task_hold(job), *found, *_pause(job), *_lacking(job)]
+    presence = Presence(job._state.db or "")
+    found = [*_task_hold(job), *found, *_pause(job), *_lacking(job, presence)]
     # Without a HANDLER setting, a worker started with an explicit handler may still run the job.
     if all(obstacle.why == WaitReason.NO_HANDLER for obstacle in found):
-        found.append(Wait(WaitReason.TAKES_TURNS) if _takes_turns(job) else _turn(job))
+        found += [Wait(WaitReason.TAKES_TURNS)] if _takes_turns(job) else _turn(job, presence)
     return found
 
 
@@ -101,12 +103,18 @@ def _takes_turns(job: Job) -> bool:
     return any(one.serves(job.queue) for one in workers.up().served())
 
 
-def _turn(job: Job) -> Wait:
-    """Return how many jobs are ahead of one that could run now."""
-    connection = connections[job._state.db or ""]
-    lanes = sql.dialect(connection).lanes(connection, [job.queue])
-    ahead = sql.count_ahead(job, lanes, MOST_AHEAD + 1)
-    return Wait(WaitReason.BEHIND, ahead=ahead) if ahead else Wait(WaitReason.NEXT)
+def _turn(job: Job, presence: Presence) -> list[Wait]:
+    """Return the jobs and the queues that are ahead of a job that could run now."""
+    connection = connections[presence.alias]
+    has_rivals = all(one.position(job.queue) for one in presence.filters(job.queue))
+    lanes = sql.dialect(connection).lanes(connection, None if has_rivals else [job.queue])
+    ahead = sql.count_ahead(job, [one for one in lanes if one.queue == job.queue], MOST_AHEAD + 1)
+    found = [Wait(WaitReason.BEHIND, ahead=ahead)] if ahead else []
+    if busy := {one.queue for one in lanes if one.due_in <= 0 and one.queue != job.queue}:
+        busy -= set(QueueControl.objects.using(presence.alias).values_list("queue", flat=True))
+        if names := presence.served_before(job.queue, busy):
+            found.append(Wait(WaitReason.OTHER_QUEUES, detail=", ".join(names[: gates.MOST_NAMED])))
+    return found or [Wait(WaitReason.NEXT)]
 
 
 def _lease(job: Job, now: datetime) -> list[Wait]:
@@ -149,9 +157,9 @@ def _pause(job: Job) -> list[Wait]:
     return [Wait(WaitReason.PAUSED, when=pause.paused_at, who=pause.paused_by) for pause in pauses]
 
 
-def _lacking(job: Job) -> list[Wait]:
+def _lacking(job: Job, presence: Presence) -> list[Wait]:
     """Return what a job lacks to run at all: a worker, Django's tasks or a handler."""
-    found, presence = [], Presence(job._state.db or "")
+    found = []
     if not presence.count(job.queue):
         found.append(Wait(WaitReason.NO_WORKER))
     elif presence.all_are_stopping(job.queue):
@@ -190,6 +198,10 @@ MESSAGES = {
         "This job has lost several leases, so it may be crashing its workers. It is waiting for "
         "another job that has lost a lease to finish. To run it sooner, start another worker "
         "process."
+    ),
+    WaitReason.OTHER_QUEUES: _(
+        "Every worker of queue %(queue)s first serves %(name)s, where jobs are due, unless it runs "
+        "with --round-robin. To run this job sooner, start a worker for its queue."
     ),
     WaitReason.NEXT: _("This job is next in its queue and will start as soon as a worker is free."),
 }
