@@ -108,3 +108,12 @@ class HoldingTests(TestCase):
         held = stats.held_by("default")
         self.assertEqual({held["other"].count, held[jobs[1].leased_by].count}, {1, 2})
         self.assertEqual(held["other"].until, jobs[0].lease_expires_at)
+
+
+class SnapshotTests(TestCase):
+    def test_lane_that_empties_between_two_queries_needs_no_handler(self):
+        Queue().enqueue(1)
+        snapshot = stats.Snapshot("default")
+        self.assertEqual(len(snapshot.lanes), 1)
+        Queue().lease_one()
+        self.assertFalse(snapshot.waiting["default"].needs_handler)

@@ -143,7 +143,7 @@ def _waiting(alias: str, lanes: Sequence[sql.Lane], most: int) -> dict[str, Wait
             before.due + min(count.due, most),
             before.delayed + min(count.delayed, most),
             max(seconds, default=None),
-            before.needs_handler or not count.first_task,
+            before.needs_handler or (count.first_id is not None and not count.first_task),
             before.has_more or max(count.due, count.delayed) > most,
             heads=before.heads if count.first_id is None else (*before.heads, count.first_id),
             blocked=before.blocked + min(count.blocked, most),
