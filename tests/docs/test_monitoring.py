@@ -26,6 +26,12 @@ SERIES = {
     'nobroker_queue_paused{queue="%s"}': {"unserved": "0", "slow": "0", "paused": "1"},
     'nobroker_oldest_due_seconds{queue="%s"}': {"unserved": "9", "slow": "900", "paused": "900"},
     'nobroker_jobs_dead_total{queue="%s"}': {"slow": "7", "dying": "0x20 1+1x10"},
+    'nobroker_task_attempts_failed_total{task="%s"}': {
+        "mail": "0+9x40",
+        "flaky": "0+9x40",
+        "killed": "0x17 9x20",
+    },
+    'nobroker_task_jobs_done_total{task="%s"}': {"mail": "7", "flaky": "0+90x40", "killed": "7"},
     "nobroker_periodic_late{}": {"": "2"},
     "nobroker_periodic_skipping{}": {"": "3"},
     "nobroker_periodic_conflict{}": {"": "1"},
@@ -34,6 +40,10 @@ SERIES = {
     'nobroker_workers{state="up"}': {"": "1x10"},
 }
 EXPECTED = {
+    "NobrokerTaskFailing": (
+        {"task": "mail", "severity": "page"},
+        "Over 80% of the attempts of mail fail.",
+    ),
     "NobrokerQueueStalled": (
         {"queue": "emial", "severity": "page"},
         "Jobs are due in the queue emial, but none has started, progressed or finished.",

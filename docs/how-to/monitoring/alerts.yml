@@ -45,6 +45,19 @@ groups:
         annotations:
           summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
 
+      # Retry counts as a failure. Let a task poll with Snooze, or exclude it with {task!="..."}.
+      - alert: NobrokerTaskFailing
+        expr: |
+          max by (job, cluster, namespace, env, task) (
+            increase(nobroker_task_attempts_failed_total[10m]) >= 3
+              > 4 * increase(nobroker_task_jobs_done_total[10m])
+          )
+        # As long as the window, so that one killed worker doesn't fire it.
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "Over 80% of the attempts of {{ $labels.task }} fail."
+
       # increase() cannot see a new queue's counter that starts above 0. The second part does.
       - alert: NobrokerDeadLetters
         expr: |
