@@ -16,7 +16,7 @@ from django.views.decorators.http import require_safe
 from . import sql
 from .conf import current
 from .reports.access import may
-from .reports.health import Health, check, check_all
+from .reports.health import Depth, Facts, Health, check_all, judge
 from .reports.metrics import CONTENT_TYPE, text
 from .tasks.databases import job_databases
 
@@ -75,9 +75,10 @@ def metrics(request: HttpRequest) -> HttpResponse:
 
 @for_monitors
 def health(request: HttpRequest) -> HttpResponse:
-    """Return the health check, with status 503 if there is any problem."""
+    """Return the health check: 503 for a problem, or with `?strict` an urgent warning."""
+    strict = request.GET.get("strict", "0").lower() not in ("0", "false")
     found = check_all(may_import=False)
-    return answer(found, is_healthy=found.ok)
+    return answer(found, is_healthy=found.passes(strict=strict), strict=strict)
 
 
 @for_monitors
@@ -86,7 +87,7 @@ def ready(request: HttpRequest) -> HttpResponse:
 
     A missing worker must not take a web server out of service.
     """
-    found = check(sql.database(), may_import=False)
+    found = judge(Facts(sql.database(), depth=Depth.PROBE, may_import=False))
     return answer(found, is_healthy=found.can_enqueue)
 
 
@@ -96,7 +97,7 @@ def live(request: HttpRequest) -> HttpResponse:
     return JsonResponse({"ok": True})
 
 
-def answer(found: Health, *, is_healthy: bool) -> HttpResponse:
+def answer(found: Health, *, is_healthy: bool, strict: bool = False) -> HttpResponse:
     """Return the findings as JSON."""
     status = HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE
-    return JsonResponse(found.as_dict(), status=status)
+    return JsonResponse(found.as_dict(strict=strict), status=status)

@@ -1,12 +1,11 @@
-"""The first page: whether anything is wrong, since when, and where.
+"""The first page: whether anything is wrong, since when, and what to do about it.
 
 It shows queues and workers only to users who can open their own pages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
@@ -17,16 +16,14 @@ from django.utils.translation import gettext as _
 from ..clock import Now
 from ..models import Job, JobOverview, QueueControl, Total, WorkerProcess
 from ..reports import figures, health
-from ..reports.health import backlogs
 from ..reports.statistics import activity, periods, stats
-from ..reports.statistics.stats import QueueOverview
 from . import databases
 from .display import charts
-from .display.findings import Finding, Findings
 from .display.queue_rows import failure_series
+from .findings import rows
+from .findings.links import Links
 from .navigation import Bar
 from .pages import BaseAdmin
-from .queues import with_links
 
 if TYPE_CHECKING:
     from .changelist.lists import JobListAdmin
@@ -34,7 +31,12 @@ if TYPE_CHECKING:
 PERIODS = {"hour": periods.HOUR, "day": periods.DAY_IN_QUARTER_HOURS}
 EXAMPLE = {
     "code": """# settings.py
-TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend"}}
+TASKS = {
+    "default": {
+        "BACKEND": "django_nobroker.backend.NobrokerBackend",
+        "QUEUES": [],
+    }
+}
 
 # shop/tasks.py
 from django_nobroker import task
@@ -80,58 +82,56 @@ class OverviewAdmin(BaseAdmin):
 def overview_view(pages: JobListAdmin, request: HttpRequest) -> HttpResponse:
     """Show the findings, the activity of all queues, and the workers."""
     pages.check_access(request)
-    checked = health.check(databases.current())
-    context = {
+    facts = health.Facts(databases.current())
+    checked = health.judge(facts)
+    context: dict[str, Any] = {
         "title": _("Overview"),
         "crumbs": [],
-        "sheets": [f"nobroker/{name}.css" for name in ("pages", "queues", "charts", "overview")],
+        "sheets": [
+            f"nobroker/{name}.css" for name in ("pages", "queues", "charts", "findings", "overview")
+        ],
         "as_of": figures.as_of_now(),
         "example": EXAMPLE,
-        # If a migration is missing, the check says so, and nothing else can be read.
-        **(_sections(pages, request, checked) if checked.can_enqueue else {"health": checked}),
+        "is_calm": all(one.kind.level == health.Level.NOTE for one in checked.findings),
+        "has_findings": bool(checked.findings),
+        **rows.context(pages, request, checked.findings),
     }
+    # If a migration is missing, the check says so, and nothing else can be read.
+    if checked.can_enqueue:
+        context |= _sections(pages, request, facts, context["findings"])
+        is_used = checked.findings or facts.hours or pages.get_queryset(request).exists()
+        context["is_new"] = not is_used and not Total.objects.using(facts.alias).exists()
     return pages.render(request, "overview", context)
 
 
-def _sections(pages: JobListAdmin, request: HttpRequest, checked: health.Health) -> dict[str, Any]:
-    alias, bar = databases.current(), Bar(pages.admin_site, request)
-    jobs = pages.get_queryset(request)
+def _sections(
+    pages: JobListAdmin, request: HttpRequest, facts: health.Facts, shown: list[rows.Row]
+) -> dict[str, Any]:
+    bar = Bar(pages.admin_site, request)
     workers = bar.visible(WorkerProcess, "workerprocess_changelist")
-    findings = Findings(pages, request, datetime.now(UTC))
-    rows = list(findings.of_tasks())
     context: dict[str, Any] = {
-        "is_new": not jobs.exists() and not Total.objects.using(alias).exists(),
-        "has_more": findings.has_more,
-        "workers": None if workers is None else _workers(workers),
+        "workers": None if workers is None else _workers(facts, workers),
     }
     if bar.visible(QueueControl, "queuecontrol_changelist") is not None:
-        facts = health.Facts(alias, depth=health.Depth.QUEUE_LIST)
-        queues, found = facts.queues(), checked.findings
-        if workers is None or workers.query.where or jobs.query.where:
-            # The whole check names more jobs and workers than the list of queues does.
-            found = health.find(facts)
-        rows += findings.of_failing_queues(queues)
-        rows += [
-            findings.of_backlog(queue, is_stalled=queue.queue in checked.stalled)
-            for queue in filter(backlogs.has_backlog, queues)
-        ]
-        context |= _activity(findings, _period(findings, rows, queues))
-        context["health"] = with_links(pages, found)
-    return {**context, "findings": rows}
+        chosen = request.GET.get("period", "")
+        context |= _activity(
+            Links(pages), facts, chosen if chosen in PERIODS else _period(facts, shown)
+        )
+    return context
 
 
-def _period(findings: Findings, rows: Sequence[Finding], queues: Sequence[QueueOverview]) -> str:
-    """Return the chosen period, or else the shortest that shows the latest change."""
-    if (chosen := findings.request.GET.get("period", "")) in PERIODS:
-        return chosen
-    age = min((findings.now - row.began for row in rows), default=timedelta())
-    return "hour" if age < timedelta(hours=1) and any(one.hour for one in queues) else "day"
+def _period(facts: health.Facts, shown: list[rows.Row]) -> str:
+    """Return the shortest period that shows the latest change."""
+    ages = [facts.now - row.finding.since for row in shown if row.finding.since]
+    age = min((age for age in ages if age < timedelta(days=1)), default=timedelta())
+    return "hour" if age < timedelta(hours=1) and facts.hours else "day"
 
 
-def _activity(findings: Findings, name: str) -> dict[str, Any]:
+def _activity(links: Links, facts: health.Facts, name: str) -> dict[str, Any]:
     """Return the chart of all queues and its sums. An interval with failures links to those."""
-    period, url = PERIODS[name], findings.jobs_url
-    steps = activity.combined(databases.current(), period)
+    period, url = PERIODS[name], links.jobs
+    queues = facts.hours if name == "hour" else activity.of_all(facts.alias, period)
+    steps = activity.combined(queues.values(), period)
     urls = []
     for step in steps:
         start, end = step.begins, step.begins + timedelta(minutes=period.minutes)
@@ -156,12 +156,12 @@ def _activity(findings: Findings, name: str) -> dict[str, Any]:
     }
 
 
-def _workers(workers: Any) -> dict[str, int]:
+def _workers(facts: health.Facts, workers: Any) -> dict[str, int]:
     """Count the workers in each state, and the slots of those that take jobs."""
     counts = dict.fromkeys(("online", "stopping", "gone", "slots", "running"), 0)
     # A worker's own count is as old as its last heartbeat.
-    held = stats.held_by(workers.db)
-    for worker in workers.annotate(now=Now()):
+    held = stats.held_by(facts.alias) if facts.leases else {}
+    for worker in workers.annotate(now=Now()) if workers.query.where else facts.workers:
         state = stats.state_of(worker, worker.now)
         counts[state] += 1
         if state == "online" and not worker.is_http:

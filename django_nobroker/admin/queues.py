@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
@@ -20,11 +19,10 @@ from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, QueueControl
 from ..reports import figures, health
 from ..reports.access import may
-from ..reports.health import sentences
 from ..reports.statistics import activity, periods, stats
 from . import databases, journal
-from .display import cells
 from .display.queue_rows import QueueRow, charted
+from .findings import rows
 from .pages import BaseAdmin, choose_again
 
 
@@ -32,7 +30,7 @@ from .pages import BaseAdmin, choose_again
 class QueueControlAdmin(BaseAdmin):
     """A list of all queues, paused or not, and a page of recent activity for each."""
 
-    styles = ("charts", "queues")
+    styles = ("charts", "queues", "findings")
 
     def get_urls(self) -> list[Any]:
         """Add the pause and resume URLs."""
@@ -67,7 +65,7 @@ class QueueControlAdmin(BaseAdmin):
         context = {
             "title": _("Queues"),
             "rows": [QueueRow(one) for one in queues],
-            "health": with_links(self, health.find(facts)),
+            **rows.context(self, request, health.find(facts)),
             # A site without KeyAdmin has no other link to them.
             "tools": [] if self.admin_site.is_registered(KeyControl) else [keys],
         }
@@ -95,7 +93,7 @@ class QueueControlAdmin(BaseAdmin):
             "title": _("Queue %(name)s") % {"name": name},
             "original": QueueControl(queue=name),
             "row": QueueRow(queue),
-            "health": with_links(self, health.find(facts, name)),
+            **rows.context(self, request, health.find(facts, name)),
             "is_known": bool(found),
             "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
         }
@@ -166,15 +164,3 @@ class QueueControlAdmin(BaseAdmin):
             "recent_minutes": stats.RECENT_MINUTES,
         }
         return self.render(request, template, {**given, **context})
-
-
-def with_links(pages: BaseAdmin, found: list[health.Finding]) -> dict[str, Any]:
-    """Turn the jobs that the findings name into links."""
-    url_of = partial(pages.address, "change", model="job")
-    return {
-        f"{level}s": [
-            cells.with_job_links(text, url_of)
-            for text in sentences.messages(found, level, databases.current())
-        ]
-        for level in health.Level
-    }

@@ -15,6 +15,7 @@ from ..models import GONE_AFTER, UNFINISHED, Job, PeriodicSetting, QueueControl,
 from ..tasks.periodic import wanted
 from .jobs.states import CONDITIONS
 from .presence import Presence
+from .task_controls import held_tasks, hold_of
 
 # Seconds after which a slot that no worker has taken is late.
 LATE_AFTER = GONE_AFTER
@@ -100,10 +101,13 @@ def late_and_skipping(presence: Presence) -> tuple[list[str], list[str]]:
         is_overdue &= Q(next_at__lt=slot)
     overdue = schedules.filter(is_overdue).values_list(*columns, named=True)
     blocked = schedules.filter(is_blocked).defer("payload_text")
+    skipping = {one.name: one.task for one in blocked.iterator() if _keeps_skipping(one)}
+    held = held_tasks(presence.alias) if skipping else {}
+    paused = {name: hold for name, hold in held.items() if hold.is_paused}
     grace = cache(presence.grace)
     return (
         [one.name for one in overdue if is_late(one, grace(one.queue))],
-        [one.name for one in blocked.iterator() if _keeps_skipping(one)],
+        [name for name, task in skipping.items() if not hold_of(task, paused)],
     )
 
 

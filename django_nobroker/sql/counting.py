@@ -115,6 +115,24 @@ def in_lanes(alias: str, lanes: Sequence[Lane], most: int) -> list[LaneCount]:
     return [found[place] for place in range(len(lanes))]
 
 
+def sample_lanes(alias: str, lanes: Sequence[Lane], times: Q, most: int) -> dict[int, int]:
+    """Group the first `most` jobs of each lane by their task, and by whether that is unknown.
+
+    Return the size of each group, by the lowest ID in it.
+    """
+    jobs = _ready_in(alias, ANY_LANE).filter(times).order_by("available_at", "id")
+    rows, params = _compiled(jobs.values("id", "task", "unknown_since")[:most])
+    part = f"SELECT MIN(id), COUNT(*) FROM ({rows}) part GROUP BY task, unknown_since IS NULL"
+    found: dict[int, int] = {}
+    for start in range(0, len(lanes), LANES_AT_ONCE):
+        some = lanes[start : start + LANES_AT_ONCE]
+        given = [_of_lane(lane).get(param, param) for lane in some for param in params]
+        with connections[alias].cursor() as cursor:
+            cursor.execute(" UNION ALL ".join([part] * len(some)), given)
+            found.update(cursor.fetchall())
+    return found
+
+
 def _lane_count(alias: str, most: int) -> tuple[str, Sequence[Any]]:
     """Return the SQL that counts ANY_LANE, with its parameters: compiled once for all lanes."""
     jobs = _ready_in(alias, ANY_LANE)

@@ -12,7 +12,6 @@ from django.urls import path
 
 from django_nobroker import Queue
 from django_nobroker.admin import DeadLetterAdmin, JobAdmin
-from django_nobroker.admin.display import cells
 from django_nobroker.models import DeadLetter, Job
 from django_nobroker.reports.jobs import counts
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, PageTestCase
@@ -78,10 +77,6 @@ class BarTests(PageTestCase):
         page = self.client.get(f"{JOBS}{self.letter.pk}/change/")
         crumbs = page.text.partition('class="breadcrumbs')[2].partition("</nav>")[0]
         self.assertRegex(crumbs, r"(?s)Home.*Background jobs.*Dead letters.*shop\.pay, job \d+")
-
-    def test_jobs_in_a_finding_become_links(self):
-        linked = cells.with_job_links("<b> (job 7)", "/job/{}/".format)
-        self.assertEqual(linked, '&lt;b&gt; (<a href="/job/7/">job 7</a>)')
 
 
 class OnlyOrders:

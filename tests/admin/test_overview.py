@@ -52,7 +52,7 @@ class FindingTests(PageTestCase):
         self.assertRegex(self.client.get(JOBS).text, f'nobroker-states">\n<a href="{URL}"')
 
     def test_empty_installation_says_how_to_start(self):
-        for text in (".enqueue(", "manage.py nobroker_work"):
+        for text in ("&quot;QUEUES&quot;: []", ".enqueue(", "manage.py nobroker_work"):
             self.assertContains(self.client.get(URL), text)
 
     def test_missing_migration_is_reported_without_reading_the_counters(self):
@@ -75,12 +75,44 @@ class FindingTests(PageTestCase):
         bury(wrapped, "other")
         count_attempts("shop.pay", done=[1] * 50, at=ago(20))
         count_attempts("shop.pay", done=[1], failed=9, at=start)
-        [row] = self.client.get(URL).context["findings"]
-        self.assertEqual((row.label, row.began), ("Failing", start))
+        row, *_others = self.client.get(URL).context["findings"]
+        self.assertEqual((row.label, row.finding.since), ("Failing", start))
         self.assertIn("9 of 10 attempts failed", row.figure)
         self.assertIn("OSError: down", row.detail)
         url = html.unescape(re.search('href="(.*?)"', row.figure)[1])
         self.assertEqual(self.listed(self.client.get(url)), {job.pk})
+
+    def test_attempts_are_counted_once_whatever_their_age(self):
+        for minutes in (0, 60, 120, 180, 240):
+            count_attempts("shop.pay", failed=10, at=ago(minutes))
+        self.assertContains(self.client.get(URL), "50 of 50 attempts failed")
+
+    def test_many_findings_of_a_kind_are_shown_on_request(self):
+        count_attempts(*(f"shop.pay{number}" for number in range(7)), failed=9)
+        page = self.client.get(URL)
+        self.assertContains(page, "2 similar findings")
+        self.assertEqual(len(self.click(page, "Show more").context["findings"]), 7)
+
+    def test_dead_letters_are_noted_for_a_week(self):
+        for hours in (6, 160, 170):
+            bury(wrapped, "down", task="shop.pay", hours_ago=hours)
+        self.assertContains(self.client.get(URL), "2 jobs died in the last week")
+
+    def test_backlog_names_a_task_only_if_most_jobs_have_it(self):
+        add_worker()
+        backlog()
+        ids = list(Job.objects.values_list("pk", flat=True))
+        for count in (15, 16):
+            Job.objects.filter(pk__in=ids[-count:]).update(task="shop.flood")
+            self.assertEqual("flood" in self.client.get(URL).text, count == 16)
+
+    def test_backlog_of_a_paused_task_has_no_button_that_would_end_the_pause(self):
+        add_worker()
+        backlog()
+        Job.objects.update(task="shop.flood")
+        self.assertContains(self.client.get(URL), "Throttle task")
+        transitions.pause_task("default", "shop.flood")
+        self.assertNotContains(self.client.get(URL), "Throttle task")
 
     def test_failing_queue_is_named_unless_a_task_is(self):
         Minute.objects.create(queue="images", minute=ago(2), done=5, failed=20)
@@ -106,7 +138,7 @@ class FindingTests(PageTestCase):
         count_attempts(EVIL, done=[1] * 20, at=ago(600))
         count_attempts(EVIL, done=[3] * 20, at=(start := ago(300)))
         page = self.client.get(URL)
-        self.assertEqual(page.context["findings"][0].began, start.replace(minute=0))
+        self.assertEqual(page.context["findings"][0].finding.since, start.replace(minute=0))
         for text in ("rose from 1 s to 3 s", "since about"):
             self.assertContains(page, text)
         self.assertNotContains(page, "<script>alert")
@@ -117,14 +149,17 @@ class FindingTests(PageTestCase):
         self.assertContains(self.client.get(URL), "for a day or more")
 
     def test_backlog_has_an_estimate_only_while_it_moves(self):
+        backlog()
+        self.assert_backlog("No worker")
+        Job.objects.all().delete()
         backlog(per_minute=2)
-        self.assert_backlog("No running worker serves this queue.")
         add_worker()
         self.assert_backlog("About 15 min of work, at 2.0 jobs a minute")
         with mock.patch.object(stats, "MOST", 20):
-            self.assertIn("At least 20 jobs", self.assert_backlog("At least 10 min").figure)
-        transitions.pause("default", "bulk")
-        self.assert_backlog("The queue is paused.")
+            self.assertIn("20+ jobs", self.assert_backlog("At least 10 min").figure)
+        transitions.pause("default", "bulk", by=EVIL)
+        self.assertEqual(self.assert_backlog("Paused by ").label, "Paused")
+        self.assertNotContains(self.client.get(URL), "<script>alert")
 
     @mock.patch.object(backlogs, "LEAST_JOBS", 10)
     @mock.patch.object(backlogs, "LEAST_SECONDS", 3600)
@@ -159,8 +194,7 @@ class FindingTests(PageTestCase):
         backlog(waited=86_400)
         Job.objects.update(created_at=Ahead(-86_400))
         add_worker()
-        self.assert_backlog("The queue is stalled.")
-        self.assertContains(self.client.get(URL), "none has started")
+        self.assert_backlog("None has started")
 
     def assert_backlog(self, text):
         [row] = self.client.get(URL).context["findings"]

@@ -54,27 +54,27 @@ class ListTests(TestCase):
             queue.nack(job, delay=3600)
         minute("mail", back=9, done=1)
         minute("mail", back=1, failed=3)
-        self.assertContains(self.client.get(reverse(LIST)), "The latest jobs in mail")
+        self.assertContains(self.client.get(reverse(LIST)), "The latest jobs have failed")
 
     def test_stalled_queue_is_reported_until_it_moves_or_is_paused(self):
         alter(Queue("mail").enqueue(1), available_at=Ahead(-3600))
         minute("mail", back=30, done=1)
         for page in (reverse(LIST), address("mail")):
-            self.assertContains(self.client.get(page), "MAX_WAIT")
+            self.assertContains(self.client.get(page), "Stalled")
         transitions.pause("default", "mail")
-        self.assertNotContains(self.client.get(reverse(LIST)), "MAX_WAIT")
+        self.assertNotContains(self.client.get(reverse(LIST)), "Stalled")
         transitions.resume("default", "mail")
         minute("mail", back=2, done=1)
         with self.assertNumQueries(MOST_QUERIES - 1):
-            self.assertNotContains(self.client.get(reverse(LIST)), "MAX_WAIT")
+            self.assertNotContains(self.client.get(reverse(LIST)), "Stalled")
 
     def test_expired_leases_and_late_schedules_are_reported(self):
         Queue("mail").enqueue(1)
         expire(Queue("mail").lease_one())
         Schedule.objects.create(name="sync", every=60, payload_text="1", next_at=Ahead(-600))
         page = self.client.get(reverse(LIST))
-        self.assertContains(page, "Jobs in mail have expired leases")
-        self.assertContains(page, "Periodic jobs are late: sync")
+        self.assertContains(page, "Jobs have expired leases")
+        self.assertIn("Late sync", text(page))
 
     @override_settings(NOBROKER={"ENVIRONMENT": "staging"})
     def test_copy_of_another_environment_is_reported(self):

@@ -130,7 +130,7 @@ class PageTests(GatesMixin, TestCase):
         self.assert_shows(last, f"job {second.id}, which is dead", "1 of 2 done, 1 dead")
         self.assert_shows(first, batch.id)
         self.assertContains(self.get("job_gate", Gate(batch.gate).slug), "50%")
-        self.assertContains(self.get("queuecontrol_changelist"), f"job {second.id}</a>, which died")
+        self.assertContains(self.get("queuecontrol_changelist"), f"Open job {second.id}<")
 
     def test_retrying_is_suggested_only_if_a_job_waits_for_the_dead_one(self):
         with Batch() as batch:

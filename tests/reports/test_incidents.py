@@ -34,6 +34,18 @@ class FailingTests(SimpleTestCase):
         self.assertEqual(failing([(2, 1), (2, 0), (0, 9), (1, 9)]), 2)
         self.assertEqual(failing([(0, 500), *[(20, 0)] * 5, (0, 9)]), 6)
 
+    def test_new_failures_do_not_continue_an_outage_that_has_ended(self):
+        for successes in (5, 40, 400):
+            self.assertIsNone(failing([(0, 60), (successes, 0), (0, 1)]))
+            self.assertEqual(failing([(0, 60), (successes, 0), (0, 9)]), 2)
+        night = Step(NOW - timedelta(hours=12), TaskCounts(40, 60))
+        self.assertEqual(failing_from([night, Step(NOW, TaskCounts(0, 9))], NOW), 1)
+
+    def test_partial_outage_is_one_incident(self):
+        self.assertEqual(failing([(0, 2), (2, 0), (2, 0)] * 20), 0)
+        hours = [Step(NOW - timedelta(hours=back), TaskCounts(50, 50)) for back in (2, 1, 0)]
+        self.assertEqual(failing_from(hours, NOW), 0)
+
     def test_retries_far_apart_are_one_incident(self):
         self.assertEqual(failing([(5, 0), (0, 1), (0, 1), (0, 1)]), 1)
 
@@ -53,12 +65,12 @@ class FailingTests(SimpleTestCase):
 
 class SlowTests(SimpleTestCase):
     def test_slowdown_is_found_with_its_start_until_it_ends(self):
-        minutes = [[0.009, 0.011, 0.014]] * 20 + [[0.027, 0.031, 0.04]] * 10
+        minutes = [[0.09, 0.11, 0.14]] * 20 + [[0.27, 0.31, 0.4]] * 10
         self.assertEqual(slow(minutes), 20)
         self.assertIsNone(slow(minutes + minutes[:2]))
 
     def test_small_changes_and_single_jobs_are_no_incident(self):
-        for before, after in ((1, [1.4] * 50), (0.001, [0.004] * 50), (1, [900]), (3, [1] * 50)):
+        for before, after in ((1, [1.4] * 50), (0.02, [0.09] * 50), (1, [900]), (3, [1] * 50)):
             self.assertIsNone(slow([[before] * 50, after]))
 
     def test_rare_task_whose_run_time_varies_is_no_incident(self):

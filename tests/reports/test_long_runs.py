@@ -42,7 +42,7 @@ class LongRunTests(TestCase):
         found = health.check("default")
         self.assertEqual(found.problems, [])
         shown = health.find(health.Facts("default", depth=health.Depth.QUEUE_PAGE), "mail")
-        self.assertEqual(shown, found.findings)
+        self.assertEqual([one.job for one in shown], [one.job for one in found.findings])
         return " ".join(found.warnings)
 
     def test_long_run_is_a_warning_even_if_its_task_is_unknown_here(self):

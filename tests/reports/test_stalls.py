@@ -366,7 +366,7 @@ class FailingQueueTests(HealthCase):
         Minute.objects.create(queue="default", minute=Ahead(-70), failed=1)
         self.client.force_login(staff("view_job"))
         response = self.client.get(reverse("admin:nobroker_queuecontrol_changelist"))
-        self.assertContains(response, "The latest jobs in default")
+        self.assertContains(response, "The latest jobs have failed")
 
 
 class BlockerTests(HealthCase):

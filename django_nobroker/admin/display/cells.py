@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from django.utils.html import format_html, format_html_join
@@ -53,13 +53,6 @@ def two_lines(first: Any, second: Any) -> SafeString:
 def link(url: str, text: str) -> SafeString:
     """Return a link, or only its text without a URL."""
     return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
-
-
-def with_job_links(text: str, url_of: Callable[[str], str]) -> SafeString:
-    """Return a text in which each "job 41" is a link."""
-    parts = re.split(r"\b(job \d+)\b", text)
-    parts[1::2] = [link(url_of(name.removeprefix("job ")), name) for name in parts[1::2]]
-    return format_html_join("", "{}", zip(parts))
 
 
 def details(lines: Iterable[str]) -> SafeString:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from typing import Any
@@ -38,19 +39,31 @@ class Command(Verb):
     needs_tables = False
     picks_databases = True
 
+    def add_options(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "--strict",
+            action="store_true",
+            help="Also exit with 1 if a task keeps failing, kills its workers or is unknown, or if "
+            "jobs wait for longer than MAX_WAIT.",
+        )
+
     def run(self, alias: str, options: dict[str, Any]) -> None:
         # The check may import a task's module, whose output would break the JSON.
         with redirect_stdout(sys.stderr):
             found = health.check(alias) if options["database"] else health.check_all()
+        known = found.as_dict(strict=options["strict"])
         if options["json"]:
-            self.stdout.write(json.dumps(found.as_dict(), default=plain))
+            self.stdout.write(json.dumps(known, default=plain))
         else:
-            for line in lines(found.as_dict()):
+            for line in [*lines(known), *(f"Note: {note}" for note in found.notes)]:
                 self.stdout.write(cell(line))
             if not options["database"] and (others := job_databases()[1:]):
                 self.stdout.write(f"Also checked: {cell(others)}. For details, add --database.")
         if not found.ok:
             raise CommandError("\n".join(map(cell, found.problems)), returncode=NOT_DONE)
+        if not known["ok"]:
+            names = dict.fromkeys(one.subject for one in found.findings if one.kind.is_urgent)
+            raise CommandError(f"See the warnings about {cell([*names])}.", returncode=NOT_DONE)
 
 
 def lines(known: dict[str, Any]) -> Iterator[str]:

@@ -1,31 +1,72 @@
-"""Which queues have a backlog, and how fast they work it off."""
+"""Which queues have a backlog, which task fills it, and how fast they work it off."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from itertools import dropwhile
+from typing import Any, NamedTuple
 
-from ..statistics import stats
-from ..statistics.stats import RECENT_MINUTES, QueueOverview, QueueWaitReason
+from django.db.models import Q
+
+from ... import sql
+from ...clock import Ahead, Now
+from ...conf import current
+from ...models import Job
+from ...sql.counting import sample_lanes
+from ..statistics.stats import RECENT_MINUTES, QueueOverview
 
 # A backlog is at least N jobs and a minute of work, or a due job that has waited for N seconds.
 LEAST_JOBS = 100
 LEAST_SECONDS = 60
 # A rate is out of date if it should have started N jobs since the last one started.
 MISSED_JOBS = 10
+# The task column has no index, so only the first N jobs of each lane are read.
+SAMPLE = 500
+# A worker postpones the job of an unknown task by up to N seconds.
+SOON = 60
 
 
-def obstacle(queue: QueueOverview) -> QueueWaitReason | None:
-    """Return why no job of a queue can start, if that is certain."""
-    # A worker may have been given a handler that the settings don't name.
-    return next((one for one in queue.hindrances if one != QueueWaitReason.UNHANDLED), None)
+class Share(NamedTuple):
+    """How many jobs of a sample have one task and queue, and the oldest of those jobs."""
+
+    task: str
+    jobs: int
+    is_due: bool
+    example: Job
 
 
-def has_backlog(queue: QueueOverview) -> bool:
-    """Return whether a queue's due jobs are many or late, or cannot start."""
-    jobs = queue.waiting
-    is_late = (jobs.seconds or 0) >= LEAST_SECONDS
-    is_long = jobs.due >= max(LEAST_JOBS, jobs_per_minute(queue))
-    return bool(jobs.due and (is_long or is_late or obstacle(queue)))
+def sample(alias: str, lanes: Sequence[sql.Lane]) -> list[Share]:
+    """Return the tasks of the first due jobs in each lane, and of the first that are due soon."""
+    now, soon = Q(available_at__lte=Now()), Q(available_at__gt=Now(), available_at__lte=Ahead(SOON))
+    due = sample_lanes(alias, [one for one in lanes if one.due_in <= 0], now, SAMPLE)
+    counts = due | sample_lanes(alias, [one for one in lanes if one.due_in <= SOON], soon, SAMPLE)
+    jobs = Job.objects.using(alias).only("task", "queue", "created_at", "unknown_since")
+    return [
+        Share(current().task_or_handler(job.task, job.queue), counts[pk], pk in due, job)
+        for pk, job in jobs.in_bulk(counts).items()
+    ]
+
+
+def main_task(shares: Sequence[Share], queue: str) -> str:
+    """Return the task of more than half of a queue's next due jobs, or ""."""
+    counts: Counter[str] = Counter()
+    for one in shares:
+        if one.is_due and one.example.queue == queue:
+            counts[one.task] += one.jobs
+    return next((task for task, count in counts.most_common(1) if 2 * count > counts.total()), "")
+
+
+def has_backlog(queue: QueueOverview, waited: float) -> bool:
+    """Return whether a queue's due jobs are many or late."""
+    return waited >= LEAST_SECONDS or queue.waiting.due >= max(LEAST_JOBS, jobs_per_minute(queue))
+
+
+def outlook(queue: QueueOverview) -> dict[str, Any]:
+    """Return the jobs that hold up a backlog, or else its rate, which is None at first."""
+    if is_held_up(queue):
+        return {"running": queue.leased, "running_seconds": round(queue.shortest_run)}
+    return {"per_minute": None if has_just_begun(queue) else jobs_per_minute(queue)}
 
 
 def has_just_begun(queue: QueueOverview) -> bool:
@@ -41,11 +82,6 @@ def is_held_up(queue: QueueOverview) -> bool:
         return False
     expected = jobs_per_minute(queue) * queue.shortest_run / 60
     return queue.shortest_run >= LEAST_SECONDS and (not expected or expected >= MISSED_JOBS)
-
-
-def is_capped(queue: QueueOverview) -> bool:
-    """Return whether more jobs may be due than were counted."""
-    return queue.waiting.has_more and queue.waiting.due >= stats.MOST
 
 
 def jobs_per_minute(queue: QueueOverview) -> float:

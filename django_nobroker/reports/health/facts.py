@@ -11,8 +11,9 @@ from typing import Any
 from ...clock import Now
 from ...models import WorkerProcess
 from ...sql import formats
-from ..statistics import stats
-from . import failures, hangs, stalls
+from ..statistics import periods, stats
+from ..task_controls import HeldTask, held_tasks, hold_of
+from . import backlogs, failures, hangs, incidents, stalls
 
 
 class Depth(IntEnum):
@@ -22,13 +23,15 @@ class Depth(IntEnum):
     QUEUE_LIST = auto()
     # Every problem.
     PROBE = auto()
+    # Also the findings about tasks, and the notes.
+    FULL = auto()
 
 
 @dataclass
 class Facts(stats.Snapshot):
     """The state of one job database."""
 
-    depth: Depth = Depth.PROBE
+    depth: Depth = Depth.FULL
     # Whether to import the task of a long job, which can be slow, to find its time limit.
     may_import: bool = True
     now: datetime = field(default_factory=lambda: datetime.now(UTC))
@@ -89,7 +92,8 @@ class Facts(stats.Snapshot):
     @cached_property
     def failed_attempts(self) -> list[failures.FailedAttempt]:
         """The latest failed attempts, oldest first."""
-        return failures.latest(self.alias, failures.FAILING_WITHIN)
+        seconds = periods.DAY.seconds if self.depth == Depth.FULL else failures.FAILING_WITHIN
+        return failures.latest(self.alias, seconds)
 
     @cached_property
     def failing_queues(self) -> dict[str, int | None]:
@@ -97,3 +101,31 @@ class Facts(stats.Snapshot):
         if self.depth < Depth.PROBE and not any(map(failures.may_be_failing, self.hours.values())):
             return {}
         return failures.failing(self.alias, self.failed_attempts, self.successes)
+
+    @cached_property
+    def failures_by_task(self) -> dict[str, list[failures.FailedAttempt]]:
+        """The latest failed attempts of each task and handler, oldest first."""
+        found: dict[str, list[failures.FailedAttempt]] = {}
+        for attempt in self.failed_attempts:
+            found.setdefault(attempt.task, []).append(attempt)
+        return found
+
+    @cached_property
+    def task_incidents(self) -> incidents.Incidents:
+        """The tasks whose figures have changed for the worse."""
+        return incidents.find(self.alias, self.now)
+
+    @cached_property
+    def upcoming(self) -> list[backlogs.Share]:
+        """The tasks of the next jobs in the active queues."""
+        return backlogs.sample(self.alias, [one for one in self.lanes if one.queue in self.active])
+
+    @cached_property
+    def held(self) -> dict[str, HeldTask]:
+        """The tasks that are paused or throttled."""
+        return held_tasks(self.alias)
+
+    def is_paused(self, task: str, queue: str = "") -> bool:
+        """Return whether somebody has paused a task, or the queue that it runs in."""
+        hold = hold_of(task, self.held) if task else None
+        return queue in self.controls or bool(hold and hold.is_paused)

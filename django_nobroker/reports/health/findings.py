@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from enum import Enum, StrEnum
 from typing import Any
 
+# There may be a key or a schedule for each user, so up to N findings of a kind are listed.
+MOST_OF_A_KIND = 100
+
 
 class Level(StrEnum):
-    """A problem fails the check. Somebody should look at a warning."""
+    """A problem fails the check. Somebody should look at a warning. A note is only a fact."""
 
     PROBLEM = "problem"
     WARNING = "warning"
+    NOTE = "note"
 
 
 class Kind(Enum):
-    """The kinds of findings, in the order in which they are shown."""
+    """The kinds of findings, in the order in which they are shown. Their keys are public."""
 
     def __init__(self, key: str, level: Level, about: str) -> None:
         self.key, self.level, self.about = key, level, about
@@ -38,6 +42,11 @@ class Kind(Enum):
     INTEGRATION = "integration", Level.PROBLEM, "database"
     UNUSABLE = "unusable", Level.PROBLEM, "database"
     OTHER_ENVIRONMENT = "other_environment", Level.PROBLEM, "database"
+
+    CRASHING = "crashing", Level.WARNING, "task"
+    FAILING_TASK = "failing_task", Level.WARNING, "task"
+    UNKNOWN_TASK = "unknown_task", Level.WARNING, "task"
+    LONG_WAIT = "long_wait", Level.WARNING, "queue"
     FEW_CONNECTIONS = "few_connections", Level.WARNING, "worker"
     AWAITING_WORKER = "awaiting_worker", Level.WARNING, "queue"
     STOPPING = "stopping", Level.WARNING, "queue"
@@ -45,7 +54,26 @@ class Kind(Enum):
     LOCKED = "locked", Level.WARNING, "database"
     LONG_RUN = "long_run", Level.WARNING, "job"
     FAILING_QUEUE = "failing_queue", Level.WARNING, "queue"
+    FREQUENT_FAILURES = "frequent_failures", Level.WARNING, "queue"
+    AWAITING_DEPLOY = "awaiting_deploy", Level.WARNING, "task"
     AWAITING_SCHEDULE = "awaiting_schedule", Level.WARNING, "schedule"
+
+    BACKLOG = "backlog", Level.NOTE, "queue"
+    PAUSED_TASK = "paused_task", Level.NOTE, "task"
+    THROTTLED_TASK = "throttled_task", Level.NOTE, "task"
+    PAUSED_QUEUE = "paused_queue", Level.NOTE, "queue"
+    PAUSED_KEY = "paused_key", Level.NOTE, "key"
+    THROTTLED_KEY = "throttled_key", Level.NOTE, "key"
+    PAUSED_SCHEDULE = "paused_schedule", Level.NOTE, "schedule"
+    DEAD_LETTERS = "dead_letters", Level.NOTE, "task"
+    SLOWER = "slower", Level.NOTE, "task"
+    POLLING = "polling", Level.NOTE, "task"
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether it fails the strict check. A deploy may cause the other warnings."""
+        warnings = (Kind.CRASHING, Kind.FAILING_TASK, Kind.UNKNOWN_TASK, Kind.LONG_WAIT)
+        return self.level == Level.PROBLEM or self in warnings
 
 
 @dataclass(slots=True)
@@ -64,9 +92,15 @@ class Finding:
     name: str = ""
     since: datetime | None = None
     figures: dict[str, Any] = field(default_factory=dict)
+    database: str = ""
 
     @property
     def subject(self) -> str:
         """The name or ID of what it is about. A job without a task or handler has only a queue."""
         names = {"queue": self.queue, "task": self.task or self.queue, "job": str(self.job)}
         return names.get(self.kind.about, self.name)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the finding as a JSON-serializable dictionary."""
+        kind = {"kind": self.kind.key, "level": self.kind.level.value, "about": self.kind.about}
+        return asdict(self) | kind | {"since": self.since and self.since.isoformat()}

@@ -21,6 +21,7 @@ from ...integrations import adapters
 from ...models import Job, QueueControl, State, Ticket
 from ...models.conditions import HasWaiter
 from ...models.membership import Among
+from ...models.tickets import TASK_TICKETS
 from ...policies import policy_of
 from ..presence import Presence
 from .stalls import SIGNS_OF_LIFE
@@ -45,6 +46,8 @@ def find(alias: str) -> Hangs:
     tickets = Ticket.objects.using(alias)
     closing = tickets.filter(state__in=[Ticket.State.HOLDING, Ticket.State.PENDING])
     closing = closing.exclude(kind=Ticket.Kind.RATE)
+    # Throttling a task with long jobs must not fail the check.
+    closing = closing.exclude(TASK_TICKETS)
     awaited = closing.filter(HasWaiter(), job__in=list(silent))
     gates: dict[tuple[str, str], set[int]] = {}
     for gate, state, pk in awaited.order_by("job").values_list("gate", "state", "job"):
@@ -69,7 +72,7 @@ def without_time_limit(presence: Presence, *, may_import: bool) -> list[Job]:
     # The lease of an atomic job isn't renewed while its row is locked.
     is_held = Q(lease_expires_at__gt=Now()) | Q(leased_by__in=presence.identities)
     jobs = Job.objects.using(presence.alias).filter(Among(_silent(presence.alias, is_held)))
-    found = jobs.only("queue", "task", "backend", "metadata_text")
+    found = jobs.only("queue", "task", "backend", "metadata_text", "leased_at", "finished_at")
     return [job for job in found if (may_import or _is_imported(job)) and not _time_limit(job)]
 
 

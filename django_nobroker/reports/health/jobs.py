@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any
 
+from ... import conf
+from ...models import Job
 from .. import gates
 from . import hangs
 from .facts import Facts
@@ -15,18 +18,31 @@ def dead_blockers(facts: Facts) -> Iterator[Finding]:
     if facts.blocked and (ids := gates.dead_blockers(facts.alias)):
         count = gates.count_behind_dead(facts.alias, ids)
         figures = {"jobs": count, "or_more": count == gates.MOST_COUNTED}
-        yield from (Finding(Kind.DEAD_BLOCKER, job=pk, figures=figures) for pk in ids)
+        yield from (_about(job, Kind.DEAD_BLOCKER, **figures) for job in _read(facts, ids))
 
 
 def hung(facts: Facts) -> Iterator[Finding]:
     """Find the jobs without progress that others wait for."""
     holders, parents = facts.hung
-    for pk in sorted({*holders, *parents}):
-        yield Finding(Kind.HUNG_HOLDER if pk in holders else Kind.HUNG_DEPENDENCY, job=pk)
+    for job in _read(facts, {*holders, *parents}):
+        yield _about(job, Kind.HUNG_HOLDER if job.pk in holders else Kind.HUNG_DEPENDENCY)
 
 
 def long_runs(facts: Facts) -> Iterator[Finding]:
     """Find the jobs without progress that no time limit will end."""
     if facts.has_long_runs:
         for job in hangs.without_time_limit(facts.presence, may_import=facts.may_import):
-            yield Finding(Kind.LONG_RUN, job.queue, job=job.pk)
+            yield _about(job, Kind.LONG_RUN)
+
+
+def _read(facts: Facts, ids: Collection[int]) -> Iterable[Job]:
+    jobs = Job.objects.using(facts.alias).only("queue", "task", "leased_at", "finished_at")
+    return jobs.in_bulk(ids).values()
+
+
+def _about(job: Job, kind: Kind, **figures: Any) -> Finding:
+    task, since = (
+        conf.current().task_or_handler(job.task, job.queue),
+        job.finished_at or job.leased_at,
+    )
+    return Finding(kind, job.queue, task, job.pk, since=since, figures=figures)

@@ -5,12 +5,15 @@ They judge outcomes (see `stalls`), so they also report failures whose cause is 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from ... import conf
 from .. import gates
-from . import stalls
-from .facts import Facts
+from ..statistics import stats
+from ..task_controls import hold_of
+from . import backlogs, incidents, stalls
+from .facts import Depth, Facts
 from .findings import Finding, Kind
 
 
@@ -51,14 +54,52 @@ def unadmitted(facts: Facts) -> Iterator[Finding]:
 
 
 def failing(facts: Facts) -> Iterator[Finding]:
-    """Find the queues in which jobs run, but none succeeds."""
+    """Find the queues in which jobs run, but none succeeds, unless a task's figures explain it."""
+    latest = {one.job: one for one in facts.failed_attempts} if facts.failing_queues else {}
     for queue, pk in facts.failing_queues.items():
-        yield Finding(Kind.FAILING_QUEUE, queue, job=pk)
+        task = latest[pk].task if pk else ""
+        judged = facts.task_incidents.failing if facts.depth == Depth.FULL else []
+        if all(one.task != task for one in judged) and not facts.is_paused(task, queue):
+            yield Finding(Kind.FAILING_QUEUE, queue, task, pk)
+
+
+def frequent_failures(facts: Facts) -> Iterator[Finding]:
+    """Find the failures that no task explains. Jobs of HTTP workers have no task."""
+    found = {
+        name: one
+        for name, hour in facts.hours.items()
+        if (one := incidents.of_queue(hour, facts.now))
+    }
+    # The tasks' counters don't name a queue, so only the sums can be compared.
+    unexplained = sum(one.during.failed for one in found.values())
+    unexplained -= sum(one.failed_last_hour for one in facts.task_incidents.failing)
+    for queue, one in found.items():
+        if unexplained >= one.during.failed / 2:
+            yield Finding(Kind.FREQUENT_FAILURES, queue, since=one.since, figures=one.figures)
+
+
+def backlog(facts: Facts) -> Iterator[Finding]:
+    """Find the queues whose due jobs are many or late, with the task that fills each."""
+    for name, head in facts.heads.items():
+        queue, options = facts.queue(name), conf.current().options(name)
+        waited = min(queue.waiting.seconds or 0, (head.now - head.since).total_seconds())
+        # A worker from cron starts with jobs that have waited for up to WORKER_GRACE.
+        is_late = waited > max(options.max_wait or math.inf, options.tolerated_absence)
+        if is_late or backlogs.has_backlog(queue, waited):
+            # Workers take a while to block all jobs of a task that has just been held.
+            is_late = is_late and not (head.task and hold_of(head.task, facts.held))
+            finding = waiting_in(facts, name, Kind.LONG_WAIT if is_late else Kind.BACKLOG)
+            finding.task = backlogs.main_task(facts.upcoming, name)
+            finding.figures |= backlogs.outlook(queue)
+            finding.figures["is_held"] = bool(hold_of(finding.task, facts.held))
+            yield finding
 
 
 def waiting_in(facts: Facts, queue: str, kind: Kind) -> Finding:
     """Return a finding about the due jobs of a queue."""
-    finding = Finding(kind, queue)
+    jobs = facts.waiting.get(queue, stats.Waiting())
+    is_capped = jobs.has_more and jobs.due >= (facts.most or stats.MOST)
+    finding = Finding(kind, queue, figures={"jobs": jobs.due, "or_more": is_capped})
     if head := facts.heads.get(queue):
         finding.job, finding.since = head.id, head.since
     return finding

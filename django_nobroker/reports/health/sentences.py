@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
 from django.utils.translation import gettext_lazy as _
-from django.utils.translation import ngettext_lazy
+from django.utils.translation import ngettext, ngettext_lazy
 
 from ... import sql
-from ..figures import number
+from ..figures import duration, number
 from .findings import Finding, Kind, Level
 
 # A message names at most N queues, tasks or jobs.
@@ -91,6 +91,36 @@ MESSAGES: dict[Kind, Any] = {
         "The latest jobs in %(names)s have failed. To see the error, open the job in the admin or"
         " run %(show)s with its ID."
     ),
+    Kind.CRASHING: _(
+        "Workers keep dying while they run %(names)s. Check whether they run out of memory, and "
+        "pause the task or cancel the job."
+    ),
+    Kind.FAILING_TASK: _(
+        "Failing: %(names)s. To see the error, run %(show)s with the job's ID. To stop a task, "
+        "run manage.py nobroker pause --task with its name."
+    ),
+    Kind.UNKNOWN_TASK: _(
+        "Workers can't import %(names)s. Deploy the code, or cancel the jobs. They die after "
+        "UNKNOWN_GRACE."
+    ),
+    Kind.LONG_WAIT: _(
+        "Jobs have waited for longer than MAX_WAIT in %(names)s. Add workers, or slow a task with"
+        " manage.py nobroker throttle."
+    ),
+    Kind.FREQUENT_FAILURES: _("Many attempts fail in %(names)s. See their errors in the admin."),
+    Kind.AWAITING_DEPLOY: _("Workers can't import %(names)s. This is normal during a deploy."),
+    Kind.BACKLOG: _("Backlog in %(names)s."),
+    Kind.PAUSED_TASK: _("Paused tasks: %(names)s."),
+    Kind.THROTTLED_TASK: _("Throttled tasks: %(names)s."),
+    Kind.PAUSED_QUEUE: _("Paused queues: %(names)s."),
+    Kind.PAUSED_KEY: _("Paused keys: %(names)s."),
+    Kind.THROTTLED_KEY: _("Keys with a lowered count: %(names)s."),
+    Kind.PAUSED_SCHEDULE: _("Paused periodic jobs: %(names)s."),
+    Kind.DEAD_LETTERS: _(
+        "Dead letters of the last week: %(names)s. List them with manage.py nobroker dlq."
+    ),
+    Kind.SLOWER: _("Slower than before: %(names)s."),
+    Kind.POLLING: _("Polling with Retry: %(names)s."),
 }
 MESSAGES[Kind.HUNG_DEPENDENCY] = MESSAGES[Kind.HUNG_HOLDER]
 MESSAGES[Kind.AWAITING_SCHEDULE] = MESSAGES[Kind.UNSCHEDULED]
@@ -112,6 +142,11 @@ def job_names(ids: Iterable[int]) -> list[str]:
     return [_("job %s") % pk for pk in ids]
 
 
+def job_count(one: Finding) -> str:
+    """Return the number of jobs in a finding, with a plus sign if there may be more."""
+    return number(one.figures.get("jobs", 0), or_more=one.figures.get("or_more", False))
+
+
 def _message(same: Sequence[Finding], alias: str) -> str:
     first = same[0]
     # The same ID is another job in the main database.
@@ -120,8 +155,10 @@ def _message(same: Sequence[Finding], alias: str) -> str:
         "names": _listed([*map(_name, same)]),
         "show": f"manage.py nobroker show{option}",
         "jobs": first.figures.get("jobs", 0),
-        "count": number(first.figures.get("jobs", 0), or_more=first.figures.get("or_more", False)),
+        "count": job_count(first),
     }
+    if first.kind.about == "job" and (tasks := {one.task for one in same if one.task}):
+        text += " " + ngettext("Task: %s.", "Tasks: %s.", len(tasks)) % _listed(tasks)
     return text
 
 
@@ -130,9 +167,25 @@ def _name(one: Finding) -> str:
         return _("job %(id)s in %(queue)s") % {"id": one.job, "queue": one.queue}
     if one.kind.about == "job":
         return _("job %s") % one.job
-    if one.job and one.kind in (Kind.STALLED, Kind.FAILING_QUEUE):
-        return f"{one.subject} (job {one.job})"
-    return one.subject
+    details = ", ".join(_details(one))
+    return f"{one.subject} ({details})" if details else one.subject
+
+
+def _details(one: Finding) -> Iterator[str]:
+    kind, figures = one.kind, one.figures
+    if kind in (Kind.FAILING_TASK, Kind.FREQUENT_FAILURES):
+        yield _("%(failed)d of %(attempts)d attempts") % figures
+    if kind == Kind.SLOWER:
+        times = {"now": duration(figures["seconds"]), "was": duration(figures["seconds_before"])}
+        yield _("%(now)s, was %(was)s") % times
+    if figures.get("jobs") and (
+        kind.level == Level.NOTE or kind in (Kind.LONG_WAIT, Kind.UNKNOWN_TASK)
+    ):
+        yield ngettext("%s job", "%s jobs", figures["jobs"]) % job_count(one)
+    if one.task and kind in (Kind.BACKLOG, Kind.LONG_WAIT):
+        yield _("mostly %s") % one.task
+    if one.job and kind in (Kind.STALLED, Kind.FAILING_QUEUE, Kind.FAILING_TASK, Kind.CRASHING):
+        yield _("job %s") % one.job
 
 
 def _listed(names: Collection[str]) -> str:

@@ -38,6 +38,7 @@ class Head(NamedTuple):
     since: datetime
     now: datetime
     can_expire: bool
+    task: str
 
 
 def without_worker(presence: Presence, heads: Mapping[str, Head]) -> dict[str, bool]:
@@ -91,7 +92,7 @@ def heads_of(alias: str, waiting: Iterable[Waiting]) -> dict[str, Head]:
     """Return the longest-waiting due job of each queue."""
     ids = [pk for queue in waiting for pk in queue.heads]
     jobs: Any = Job.objects.using(alias).only(
-        "queue", "available_at", "unknown_since", "expires_at", "progress_at"
+        "queue", "task", "available_at", "unknown_since", "expires_at", "progress_at"
     )
     heads: dict[str, Head] = {}
     for job in jobs.annotate(now=Now()).in_bulk(ids).values():
@@ -99,7 +100,7 @@ def heads_of(alias: str, waiting: Iterable[Waiting]) -> dict[str, Head]:
         # One that a gate admitted keeps its old due time, but could not have started earlier.
         since = job.unknown_since or max(job.available_at, job.progress_at or job.available_at)
         if since <= (heads[job.queue].since if job.queue in heads else job.now):
-            heads[job.queue] = Head(job.pk, since, job.now, job.expires_at is not None)
+            heads[job.queue] = Head(job.pk, since, job.now, job.expires_at is not None, job.task)
     return heads
 
 

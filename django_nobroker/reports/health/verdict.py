@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, replace
+from itertools import groupby, islice
 from typing import Any
 
 from django.db import Error
@@ -14,9 +15,9 @@ from ...models import FORMAT_VERSION
 from ...sql import formats
 from ...tasks.databases import job_databases
 from ..statistics import stats
-from . import database, jobs, periodic, queues
+from . import database, jobs, pauses, periodic, queues, tasks
 from .facts import Depth, Facts
-from .findings import Finding, Kind, Level
+from .findings import MOST_OF_A_KIND, Finding, Kind, Level
 from .sentences import messages
 
 # Every check, with the least depth at which it runs.
@@ -32,16 +33,32 @@ CHECKS: dict[Callable[[Facts], Iterable[Finding]], Depth] = {
     queues.without_worker: Depth.PROBE,
     queues.stopping: Depth.PROBE,
     queues.unadmitted: Depth.PROBE,
+    queues.backlog: Depth.FULL,
+    queues.frequent_failures: Depth.FULL,
     jobs.dead_blockers: Depth.QUEUE_PAGE,
     jobs.hung: Depth.QUEUE_PAGE,
     jobs.long_runs: Depth.QUEUE_PAGE,
     periodic.not_running: Depth.QUEUE_LIST,
     periodic.not_scheduled: Depth.PROBE,
+    tasks.failing: Depth.FULL,
+    tasks.crashing: Depth.FULL,
+    tasks.unknown: Depth.FULL,
+    tasks.slower: Depth.FULL,
+    tasks.dead_letters: Depth.FULL,
+    pauses.of_tasks: Depth.FULL,
+    pauses.of_queues: Depth.FULL,
+    pauses.of_keys: Depth.FULL,
+    pauses.of_schedules: Depth.FULL,
 }
+_NOT_MOVING = (Kind.NO_WORKER, Kind.NO_HTTP_WORKER, Kind.STALLED)
 # A finding is left out if its subject also has one of these, which says more.
 EXPLAINED_BY = {
     Kind.STALLED: (Kind.NO_WORKER, Kind.NO_HTTP_WORKER),
-    Kind.LONG_RUN: (Kind.HUNG_HOLDER,),
+    Kind.LONG_RUN: (Kind.HUNG_HOLDER, Kind.HUNG_DEPENDENCY),
+    Kind.LONG_WAIT: _NOT_MOVING,
+    Kind.BACKLOG: (*_NOT_MOVING, Kind.AWAITING_WORKER, Kind.STOPPING),
+    Kind.FAILING_TASK: (Kind.CRASHING, Kind.UNKNOWN_TASK),
+    Kind.FREQUENT_FAILURES: (Kind.FAILING_QUEUE, Kind.PAUSED_QUEUE),
 }
 
 
@@ -92,6 +109,7 @@ class Health:
     failing: list[str] = field(default_factory=list)
     # Queues with blocked jobs that no worker admits.
     unadmitted: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
 
     @property
@@ -104,19 +122,27 @@ class Health:
         """Whether this process can enqueue jobs, even if no worker would run them."""
         return self.format == FORMAT_VERSION
 
-    def as_dict(self) -> dict[str, Any]:
+    def passes(self, *, strict: bool) -> bool:
+        """Return whether there is no problem and, if `strict`, no urgent warning either."""
+        return self.ok and not (strict and any(one.kind.is_urgent for one in self.findings))
+
+    def as_dict(self, *, strict: bool = False) -> dict[str, Any]:
         """Return the result as a JSON-serializable dictionary."""
         known = asdict(replace(self, findings=[]))
-        del known["findings"]
-        return {"ok": self.ok, **known}
+        del known["notes"]
+        for _kind, same in groupby(self.findings, lambda one: (one.database, one.kind)):
+            known["findings"] += [one.as_dict() for one in islice(same, MOST_OF_A_KIND)]
+        return {"ok": self.passes(strict=strict), **known}
 
 
 def check_all(*, may_import: bool = True) -> Health:
-    """Check the main job database, and add the problems of those that TASKS names."""
+    """Check the main job database, and add the findings of those that TASKS names."""
     main, *others = (check(alias, may_import=may_import) for alias in job_databases())
     for other in others:
         main.problems += [f"[{other.database}] {text}" for text in other.problems]
         main.warnings += [f"[{other.database}] {text}" for text in other.warnings]
+        main.notes += [f"[{other.database}] {text}" for text in other.notes]
+        main.findings += other.findings
     return main
 
 
@@ -145,8 +171,11 @@ def judge(facts: Facts) -> Health:
         error = f"The database {alias!r} cannot be used: {str(cause).strip()}"
     if error:
         health.findings = [Finding(Kind.UNUSABLE, figures={"error": error})]
+    for finding in health.findings:
+        finding.database = alias
     health.problems = messages(health.findings, Level.PROBLEM, alias)
     health.warnings = messages(health.findings, Level.WARNING, alias)
+    health.notes = messages(health.findings, Level.NOTE, alias)
     return health
 
 

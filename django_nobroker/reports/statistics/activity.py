@@ -55,9 +55,9 @@ def of_all(alias: str, period: Period) -> dict[str, list[Activity]]:
     return _by_queue(Minute.objects.using(alias).all(), period)
 
 
-def combined(alias: str, period: Period) -> list[Activity]:
-    """Return the activity of all queues together in each step."""
-    steps = [total(same) for same in zip(*of_all(alias, period).values(), strict=True)]
+def combined(queues: Iterable[list[Activity]], period: Period) -> list[Activity]:
+    """Return the activity of several queues together in each step."""
+    steps = [total(same) for same in zip(*queues, strict=True)]
     return steps or _steps(datetime.now(UTC), period)
 
 

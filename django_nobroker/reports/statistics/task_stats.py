@@ -52,7 +52,12 @@ class TaskReport(NamedTuple):
 
 
 def report(
-    alias: str, period: Period, task: str | None = None, now: datetime | None = None
+    alias: str,
+    period: Period,
+    task: str | None = None,
+    now: datetime | None = None,
+    *,
+    with_before: bool = True,
 ) -> TaskReport:
     """Return the figures of one task, or of all. Steps of less than an hour are kept for hours."""
     totals = list(TaskTotal.objects.using(alias).only("name", "since"))
@@ -60,7 +65,8 @@ def report(
     length = TaskInterval.MINUTE if period.minutes < TaskInterval.HOUR else TaskInterval.HOUR
     edges = period.edges(now or datetime.now(UTC))
     rows = TaskInterval.objects.using(alias).filter(
-        minutes=length, start__gte=edges[0] - timedelta(seconds=period.seconds)
+        minutes=length,
+        start__gte=edges[0] - timedelta(seconds=period.seconds if with_before else 0),
     )
     if task is not None:
         rows = rows.filter(task=TaskTotal.id_of(task))

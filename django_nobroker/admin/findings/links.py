@@ -1,0 +1,144 @@
+"""Where a finding's links lead, and the buttons that remedy it.
+
+A button posts to the page of its subject, which checks the permission and logs the action.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+from django.contrib.admin.utils import quote
+from django.urls import NoReverseMatch
+from django.utils.translation import gettext as _
+
+from ...models import TaskTotal
+from ...reports.health import Finding, Kind
+from ...reports.jobs.states import DUE, FAILING, Status
+from ...reports.task_controls import can_hold
+from ..pages import BaseAdmin
+from ..tasks import job_filters
+
+# The state of the jobs that a finding counts, if they aren't simply due.
+STATES = {
+    Kind.LOCKED_TOO_LONG: Status.RUNNING,
+    Kind.EXPIRED_LEASE: Status.RUNNING,
+    Kind.UNADMITTED: Status.BLOCKED,
+    Kind.PAUSED_TASK: Status.BLOCKED,
+    Kind.THROTTLED_TASK: Status.BLOCKED,
+    Kind.UNKNOWN_TASK: FAILING,
+    Kind.AWAITING_DEPLOY: FAILING,
+}
+
+
+class Button(NamedTuple):
+    """A form that posts `fields`, or without them a link."""
+
+    label: str
+    url: str
+    permission: str = "view_job"
+    fields: Mapping[str, Any] | None = None
+
+
+@dataclass
+class Links:
+    """The URLs of one admin site. That of a page which the site lacks is empty."""
+
+    pages: BaseAdmin
+
+    def url(self, model: str, page: str, *args: Any, **query: Any) -> str:
+        """Return the URL of a page."""
+        texts = {k: v.isoformat() if isinstance(v, datetime) else v for k, v in query.items()}
+        try:
+            path = self.pages.address(page, *map(quote, args), model=model)
+        except NoReverseMatch:
+            return ""
+        return f"{path}?{urlencode(texts)}" if query else path
+
+    def jobs(self, **filters: Any) -> str:
+        """Return the URL of a list of jobs."""
+        return self.url("job", "changelist", **filters)
+
+    def subject(self, one: Finding) -> str:
+        """Return the page of what a finding is about."""
+        match one.kind.about:
+            case "task" if one.task:
+                is_new = one.since and datetime.now(UTC) - one.since < timedelta(hours=1)
+                return self.url("job", "task", one.task, **({"period": "hour"} if is_new else {}))
+            case "task" | "queue":
+                return self.url("queuecontrol", "change", one.queue)
+            case "job":
+                return self.url("job", "change", one.job)
+            case "key":
+                return self.url("job", "gate", one.name.encode().hex())
+            case "schedule":
+                return self.url("schedule", "changelist", q=one.name)
+        return self.url("workerprocess", "changelist") if one.kind.about == "worker" else ""
+
+    def figure(self, one: Finding) -> str:
+        """Return the page with the jobs behind a finding's figure."""
+        if one.kind.about not in ("task", "queue") or one.task == TaskTotal.OTHERS:
+            return ""
+        is_task = one.kind.about == "task" and one.task
+        filters: dict[str, Any] = job_filters(one.task) if is_task else {"queue": one.queue}
+        match one.kind:
+            case Kind.SLOWER:
+                return self.subject(one)
+            case Kind.CRASHING | Kind.FAILING_QUEUE:
+                return self.url("job", "change", one.job) if one.job else ""
+            case Kind.DEAD_LETTERS:
+                filters |= {} if one.figures["or_more"] else {"since": one.since}
+                return self.url("deadletter", "groups", **{"task": "", **filters})
+            case Kind.FAILING_TASK | Kind.FREQUENT_FAILURES | Kind.POLLING:
+                return self.jobs(**filters, failed_since=one.since)
+        return self.jobs(**filters, state=STATES.get(one.kind, DUE))
+
+    def remedies(self, one: Finding) -> Iterator[Button]:
+        """Yield the buttons of a finding, the best first."""
+        is_task = one.task and can_hold(one.task)
+        match one.kind:
+            case Kind.FAILING_TASK | Kind.CRASHING | Kind.UNKNOWN_TASK | Kind.FAILING_QUEUE if (
+                is_task
+            ):
+                yield self._for_task(one, _("Pause task"), action="pause")
+            case Kind.FAILING_TASK | Kind.CRASHING | Kind.FAILING_QUEUE | Kind.FREQUENT_FAILURES:
+                yield self._for_queue(one, _("Pause queue"), "pause")
+            case Kind.BACKLOG | Kind.LONG_WAIT if is_task and not one.figures["is_held"]:
+                yield self._for_task(one, _("Throttle task to 1"), action="throttle", count=1)
+            case Kind.DEAD_LETTERS:
+                yield Button(_("Open dead letters"), self.figure(one))
+            case kind if one.job and (kind.about == "job" or kind == Kind.STALLED):
+                yield Button(_("Open job %s") % one.job, self.url("job", "change", one.job))
+            case _:
+                yield from self._resuming(one)
+
+    def _resuming(self, one: Finding) -> Iterator[Button]:
+        resume = {"action": "resume"}
+        match one.kind:
+            case Kind.PAUSED_TASK:
+                # A full resume would put the task's whole backlog before other jobs.
+                count = one.figures["limit"] or 1
+                yield self._for_task(
+                    one, _("Resume %s at a time") % count, action="throttle", count=count
+                )
+                yield self._for_task(one, _("Resume fully"), **resume)
+            case Kind.THROTTLED_TASK:
+                yield self._for_task(one, _("Resume fully"), **resume)
+            case Kind.PAUSED_QUEUE:
+                yield self._for_queue(one, _("Resume"), "resume")
+            case Kind.PAUSED_KEY:
+                yield Button(_("Resume"), self.subject(one), "pause_key", resume)
+            case Kind.THROTTLED_KEY:
+                yield Button(_("Reset count"), self.subject(one), "resize_key", {"action": "reset"})
+            case Kind.PAUSED_SCHEDULE:
+                url, fields = self.url("schedule", "changelist"), {"_selected_action": one.name}
+                yield Button(_("Resume"), url, "pause_schedule", resume | fields)
+
+    def _for_task(self, one: Finding, label: str, **fields: Any) -> Button:
+        return Button(label, self.url("job", "task", one.task), "pause_key", fields)
+
+    def _for_queue(self, one: Finding, label: str, page: str) -> Button:
+        return Button(label, self.url("queuecontrol", page, one.queue), "pause_queue", {})

@@ -1,0 +1,106 @@
+"""Turns findings into the rows of `health.html`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from django.http import HttpRequest
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from ...models import Job
+from ...reports.access import may
+from ...reports.health import Finding, Kind, Level
+from ...reports.health.findings import MOST_OF_A_KIND
+from .. import databases
+from ..display import cells
+from ..navigation import Bar
+from ..pages import BaseAdmin
+from . import visibility, wording
+from .links import Button, Links
+
+# Up to N rows of each kind are shown, until the user asks for more.
+MOST_ROWS = 5
+# These show the last error of their job.
+WITH_ERROR = (Kind.FAILING_TASK, Kind.FAILING_QUEUE, Kind.DEAD_LETTERS)
+
+
+class Row(NamedTuple):
+    """The cells of a finding. `style` is the status whose colour its label takes."""
+
+    finding: Finding
+    style: str
+    label: str
+    name: str
+    caption: str
+    figure: str
+    detail: str
+    when: tuple[str, str]
+    buttons: list[Button]
+
+
+def context(pages: BaseAdmin, request: HttpRequest, findings: Sequence[Finding]) -> dict[str, Any]:
+    """Return the rows that the user may see, and the most serious kind that is hidden."""
+    visible = visibility.visible(Bar(pages.admin_site, request), findings)
+    hidden = Counter(one.kind for one in findings) - Counter(one.kind for one in visible)
+    most = MOST_OF_A_KIND if "more" in request.GET else MOST_ROWS
+    shown = [
+        one for _kind, same in groupby(visible, lambda one: one.kind) for one in [*same][:most]
+    ]
+    errors = _errors(
+        pages, request, [one.job for one in shown if one.job and one.kind in WITH_ERROR]
+    )
+    return {
+        "findings": [_row(Links(pages), request, one, errors.get(one.job, "")) for one in shown],
+        "findings_left_out": len(visible) - len(shown),
+        "can_show_more": most == MOST_ROWS,
+        "hidden_finding": next((kind for kind in hidden if kind.level != Level.NOTE), None),
+    }
+
+
+def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
+    kind, now = one.kind, datetime.now(UTC)
+    words, (name, caption) = wording.words(one, now), _names(one)
+    figure = cells.link(links.figure(one), words.figure)
+    if one.task and kind.about == "queue":
+        task = cells.link(links.url("job", "task", one.task), one.task.rpartition(".")[2])
+        text = _("{figure}, last {task}") if kind in WITH_ERROR else _("{figure}, mostly {task}")
+        figure = format_html(text, figure=figure, task=task)
+    calm_style = "scheduled" if kind.level == Level.NOTE else "retrying"
+    return Row(
+        finding=one,
+        style="dead" if kind.is_urgent else calm_style,
+        label=words.label,
+        name=cells.link(links.subject(one), name),
+        caption=caption,
+        figure=figure,
+        detail=error if kind in WITH_ERROR else words.detail,
+        when=wording.when(one, now),
+        buttons=[
+            each for each in links.remedies(one) if each.url and may(request, each.permission)
+        ],
+    )
+
+
+def _names(one: Finding) -> tuple[str, str]:
+    """Return the name of a finding's subject, and what sort of thing that is."""
+    about, (module, _dot, task) = one.kind.about, one.task.rpartition(".")
+    if about == "job":
+        return task or one.queue or one.subject, _("Job %s") % one.job
+    if about == "task" and module:
+        return task, _("Task in %s") % module
+    about = "queue" if about == "task" and not task else about
+    return one.subject or databases.current(), str(wording.SUBJECTS[about])
+
+
+def _errors(pages: BaseAdmin, request: HttpRequest, ids: list[int]) -> dict[int | None, str]:
+    """Return the last error of these jobs, masked for this user."""
+    if not ids:
+        return {}
+    listing: Any = pages.admin_site.get_model_admin(Job)
+    jobs = listing.get_queryset(request).order_by().filter(pk__in=ids).exclude(error_class="")
+    return {job.pk: cells.error(job) for job in listing.read(request, jobs)}
