@@ -205,7 +205,7 @@ def excluded(options):
     # Whoever names a test wants it to run, unless the names only narrow --all.
     is_other = options.database != "sqlite" or options.sql
     if is_other and (options.all or not options.labels):
-        tags.append("any-database")
+        tags += ["any-database", "no-database"]
     return tags
 
 

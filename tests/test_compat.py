@@ -13,7 +13,7 @@ from django.core.management import BaseCommand
 from django.db import connection, connections, transaction
 from django.dispatch import Signal
 from django.http import Http404
-from django.test import SimpleTestCase, TestCase, TransactionTestCase
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 
 from django_nobroker import Job, Queue, compat
 from tests.support.processes import finish, spawn
@@ -67,6 +67,7 @@ class OnCommitTests(TestCase):
         self.assertFalse(compat.is_pending_on_commit(object(), print))
 
 
+@tag("driver")
 class DriverTests(SimpleTestCase):
     @skipUnless(connection.vendor == "postgresql", "Only PostgreSQL has pools.")
     def test_detach_pools_empties_the_registry(self):

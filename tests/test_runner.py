@@ -3,9 +3,10 @@
 import tempfile
 from pathlib import Path
 
-from django.test import SimpleTestCase, tag
+from django.test import SimpleTestCase, TestCase, tag
 
 from tests.support.processes import alone, spawn
+from tests.support.runner import Runner
 from tests.support.work import DEADLINE
 
 HANGING = """
@@ -40,3 +41,16 @@ class TimeLimitTests(SimpleTestCase):
                 title = r"\nERROR: \S*Hanging\.test_forever is still running after 1 s"
                 self.assertRegex(output, title)
                 self.assertRegex(output, r'test_hanging.py", line \d+ in test_forever')
+
+
+class SelectionTests(SimpleTestCase):
+    def test_servers_skip_only_tests_that_cannot_depend_on_them(self):
+        runner = Runner(exclude_tags=["no-database"])
+        for base, tags, expected in (
+            (SimpleTestCase, {"locks"}, False),
+            (SimpleTestCase, {"alone"}, True),
+            (SimpleTestCase, {"driver"}, True),
+            (TestCase, set(), True),
+        ):
+            test = type("Sample", (base,), {"tags": tags})()
+            self.assertEqual(runner.is_selected(test), expected, tags)

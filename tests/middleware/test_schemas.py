@@ -12,6 +12,8 @@ from tests.docs.pages import page
 from tests.support.statements import execute
 from tests.support.work import Quiet, states, work
 
+TAGS = ["locks"]
+
 queue = Queue()
 TENANTS = ("nobroker_t1", "nobroker_t2")
 NONE = ["none", ""]

@@ -180,7 +180,11 @@ class BatchTests(TestCase):
 
 
 class TextTests(HypothesisTestCase):
-    @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\x00")), max_size=8))
+    @given(
+        st.lists(
+            st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\x00")), max_size=8
+        )
+    )
     @example(["NULL", "", " ", '"', "\\", '\\"', "{a,b}", "'%s"])
     @limits(max_examples=50, deadline=None)
     def test_any_error_text_is_stored_unchanged(self, texts):

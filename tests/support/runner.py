@@ -142,8 +142,10 @@ class Runner(DiscoverRunner):
         if type(test).__module__ == "unittest.loader":
             # It stands for a module that could not be imported, whose tags are unknown.
             return True
-        has_tag = not self.job_tags or self.job_tags & tags_of(test)
-        return has_tag and self.exhaustive in (None, is_exhaustive(test))
+        tags = tags_of(test)
+        has_tag = not self.job_tags or self.job_tags & tags
+        is_excluded = self.exclude_tags & tags
+        return has_tag and not is_excluded and self.exhaustive in (None, is_exhaustive(test))
 
     def get_resultclass(self):
         return CountingResult

@@ -22,7 +22,7 @@ JOB_TAGS = {
 
 
 def tags_of(test):
-    """Return the tags of a test, its class, its module and its packages."""
+    """Return the tags of a test, its class, its module and its packages, and "no-database"."""
     method = getattr(test, getattr(test, "_testMethodName", ""), None)
     tags = {*getattr(test, "tags", ()), *getattr(method, "tags", ())}
     for name in accumulate(type(test).__module__.split("."), "{}.{}".format):
@@ -30,4 +30,7 @@ def tags_of(test):
         if unknown := own - JOB_TAGS.keys():
             raise LookupError(f"{name} has tags that no job selects: {sorted(unknown)}")
         tags |= own
+    # A test that starts programs or inspects the driver can differ without sending a query itself.
+    if not getattr(test, "databases", ()) and not tags & {"alone", "driver", "any-database"}:
+        tags.add("no-database")
     return tags

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 from django.db import connections
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker.worker.connections import managed, registry
 from tests.support import DEADLINE
@@ -12,6 +12,7 @@ from tests.support.aliases import added_database
 from tests.support.roles import forget_shortages
 
 
+@tag("locks")
 class IdleCloserTests(TransactionTestCase):
     def setUp(self):
         self.now, self.threads = 0.0, []

@@ -13,7 +13,7 @@ from django.db import (
     connection,
     connections,
 )
-from django.test import SimpleTestCase, TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase, tag
 
 from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.own import Unreachable, WorkerConnection
@@ -107,6 +107,7 @@ class DeadlineTests(SimpleTestCase):
         query_timeout._watch.looked_at = query_timeout.monotonic()
 
 
+@tag("locks")
 class AnswerTests(Quiet, TransactionTestCase):
     """On the connections of Django's own backends."""
 

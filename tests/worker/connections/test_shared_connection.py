@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 from django.db import OperationalError, connections
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker.worker.connections import shared_connection as module
 from django_nobroker.worker.connections.own import Unreachable, WorkerConnection
@@ -19,6 +19,7 @@ def session():
     return connections["default"].connection
 
 
+@tag("locks")
 class SharingTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()

@@ -16,6 +16,8 @@ from tests.support.tasks import drain
 from tests.support.work import Quiet, elsewhere, fresh, states, work
 from tests.support.workbench import Bench, attempt
 
+TAGS = ["locks"]
+
 if SUPPORTED:
     from tests import task_samples as samples
 
