@@ -55,6 +55,11 @@ class CustomerTests(PageTestCase):
         Attempt.objects.create(job_id=call(), fence=1, number=1, message="No order 42421")
         self.assert_finds(ids, "4242", "#4242", "charge 4242", "charge(4242)")
 
+    def test_long_list_of_numbers_stays_within_the_limits_of_the_regex_engine(self):
+        job = call(user_ids=[*range(10_000, 20_000), 11])
+        for text, ids in (("11", {job}), ("user 11", {job}), ("111", set())):
+            self.assertEqual(self.found(text, with_secrets=True), ids, text)
+
     def test_code_matches_only_as_a_whole(self):
         own, *_ = map(call, ["ORD-42", "ORD-420", "WORD-42", "ORD-42-1"])
         self.assert_finds([own], "ord-42", 'charge("ORD-42")')
