@@ -1,0 +1,117 @@
+"""The commands of the guide to incidents have the effects that it describes."""
+
+import re
+import shlex
+import sys
+from datetime import timedelta
+from types import ModuleType
+from unittest import mock
+
+from django.core.management import CommandError
+from django.test import TestCase
+from django.utils import timezone
+
+from django_nobroker import Job, Queue
+from django_nobroker.management.base import Verb
+from django_nobroker.testing import run_due
+from tests.support.commands import nobroker
+from tests.support.reports import count_attempts
+from tests.support.work import Quiet
+
+from .pages import page
+
+SHOP = """
+from django_nobroker import task
+
+@task
+def charge(order=0): pass
+
+@task
+def newsletter(): pass
+"""
+
+
+def commands(heading):
+    """Return the arguments of each command in a section."""
+    text = page("docs/how-to/incidents.md").text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return [shlex.split(line) for line in re.findall(r"\$ python3 manage.py nobroker (.*)", text)]
+
+
+def follow(heading):
+    for arguments in commands(heading):
+        nobroker(*arguments)
+
+
+class IncidentGuideTests(Quiet, TestCase):
+    def setUp(self):
+        super().setUp()
+        shop = sys.modules["shop.tasks"] = ModuleType("shop.tasks")
+        self.addCleanup(sys.modules.pop, "shop.tasks")
+        exec(SHOP, vars(shop))
+        self.charge, self.newsletter, self.queue = shop.charge, shop.newsletter, Queue()
+        self.enterContext(mock.patch.object(Verb, "ask"))
+
+    def leased(self):
+        return [job.task.removeprefix("shop.tasks.") for job in self.queue.lease(10)]
+
+    def test_failing_task_fails_the_check(self):
+        follow("Get alerted")
+        count_attempts("shop.tasks.charge", failed=50, dead=50)
+        with self.assertRaises((CommandError, SystemExit)):
+            follow("Get alerted")
+
+    def test_task_is_stopped_and_resumed_gradually(self):
+        self.charge.enqueue_many([((), {})] * 5)
+        self.newsletter.enqueue()
+        follow("Stop one task")
+        self.assertEqual(self.leased(), ["newsletter"])
+        for arguments, count in zip(commands("Resume it gradually"), (2, 3), strict=True):
+            nobroker(*arguments)
+            self.assertEqual(self.leased(), ["charge"] * count)
+
+    def test_urgent_job_overtakes_a_flood(self):
+        self.newsletter.enqueue_many([((), {})] * 20)
+        self.charge.enqueue()
+        follow("Get urgent jobs past a flood")
+        self.assertEqual(self.leased(), ["charge", "newsletter"])
+
+    def test_only_one_customers_jobs_are_cancelled_and_restored(self):
+        later = self.charge.using(run_after=timezone.now() + timedelta(days=30))
+        for customer in (42, 420):
+            later.using(subject=f"shop.customer:{customer}").enqueue()
+        cancel, undo = commands("Cancel one customer's jobs")
+        nobroker(*cancel)
+        self.assertEqual(Job.objects.get(state="cancelled").subject, "shop.customer:42")
+        nobroker(*undo)
+        self.assertEqual(Job.objects.delayed().count(), 2)
+
+    def test_task_runs_by_hand(self):
+        follow("Run a task by hand")
+        self.assertEqual(run_due().succeeded, 1)
+
+    def test_nothing_runs_during_maintenance(self):
+        self.charge.enqueue()
+        runs = []
+        for arguments in commands("Stop everything for maintenance"):
+            nobroker(*arguments)
+            runs.append(run_due().succeeded)
+        self.assertEqual(runs, [0, 0, 1])
+
+    def test_retries_of_dead_jobs_stay_spread(self):
+        self.charge.enqueue_many([((), {})] * 10)
+        Job.objects.update(max_attempts=1)
+        retrying = self.charge.enqueue()
+        for job in self.queue.lease(11):
+            self.queue.nack(job, error="503", delay=3600)
+        follow("Retry after an outage")
+        self.assertFalse(Job.objects.filter(state="dead").exists())
+        self.assertTrue(Job.objects.due().filter(pk=retrying.id).exists())
+        self.assertTrue(Job.objects.delayed().exists())
+
+    def test_only_done_jobs_of_one_task_are_deleted(self):
+        self.newsletter.enqueue()
+        kept = [self.charge.enqueue().id]
+        run_due()
+        kept.append(self.newsletter.enqueue().id)
+        follow("Shrink the table")
+        self.assertCountEqual([str(job.pk) for job in Job.objects.all()], kept)
