@@ -243,12 +243,12 @@ class BreakTests(Quiet, TransactionTestCase):
         """Let the lease number `at` break the connection: after it was committed, or before."""
         calls, real = [], transitions.lease
 
-        def lease(alias, claim):
+        def lease(alias, claim, *rest):
             calls.append(1)
             if len(calls) != at:
-                return real(alias, claim)
+                return real(alias, claim, *rest)
             if after:
-                real(alias, claim)
+                real(alias, claim, *rest)
             raise OperationalError("gone")
 
         return mock.patch.object(transitions, "lease", lease)
