@@ -57,7 +57,7 @@ class CustomerTests(PageTestCase):
 
     def test_long_list_of_numbers_stays_within_the_limits_of_the_regex_engine(self):
         job = call(user_ids=[*range(10_000, 20_000), 11])
-        for text, ids in (("11", {job}), ("user 11", {job}), ("111", set())):
+        for text, ids in (("11", {job}), ("user 11", {job}), ("1", set())):
             self.assertEqual(self.found(text, with_secrets=True), ids, text)
 
     def test_code_matches_only_as_a_whole(self):

@@ -27,7 +27,7 @@ _BEFORE_LINE_NUMBER = ("[,:] line ", "[.]py:")
 # `"order": {"id": 7}`.
 _GAP = r"""[- _"'=:#/(\{\\]{0,6}"""
 _ID = f"(?:{_GAP}(?:id|pk|no|number)s?)"
-_LIST = r"""(?:\[[0-9"', ]*)?"""
+_LIST = r"""(?:\[(?:[0-9"', ]*["', ])?)?"""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,8 @@ class Term:
         """Return the regular expression for one lowercase spelling of the text."""
         # Arguments are shown with double quotes, and most errors have single ones.
         rest = re.sub("[\"']", "[\"']", re.escape(form[1:]))
-        return f"{re.escape(form[:1])}{self.before}{rest}{self.after}"
+        # The lookbehinds come last, or MySQL times out on a long list of numbers.
+        return f"{re.escape(form[:1])}(?={rest}{self.after}){self.before}"
 
     def is_in(self, folded: str) -> bool:
         """Return whether a case-folded text contains the term."""
@@ -69,7 +70,7 @@ def unquoted(text: str) -> Term:
 
 def labelled(name: str, key: str) -> Term:
     """Return the term for a name that is followed by this key, as in `order_id=42`."""
-    value = f"(?<![0-9]){re.escape(key.lower())}{_end(key.lower())}"
+    value = f"{re.escape(key.lower())}{_end(key.lower())}"
     return Term(name, _not_after("[a-z]"), f"s?{_ID}?{_GAP}{_LIST}{value}")
 
 
