@@ -6,7 +6,7 @@ from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
-from django.test import RequestFactory, TestCase, override_settings
+from django.test import RequestFactory, TestCase, override_settings, tag
 from django.urls import get_urlconf, reverse, set_script_prefix
 
 from django_nobroker import Batch, Limit, Queue, views
@@ -51,6 +51,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
             self.assertNotContains(self.client.get(MAIN), "nobroker-databases")
             self.assertEqual(self.client.get(LETTERS).status_code, 404)
 
+    @tag("exhaustive")
     def test_every_link_and_form_stays_in_its_database(self):
         with Batch(using="ledger") as batch:
             Queue(using="ledger").enqueue(1, batch=batch, limit=Limit(1))

@@ -4,7 +4,7 @@ from unittest import mock
 
 from django.contrib.auth.models import User
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
@@ -262,6 +262,7 @@ class JobTests(ListCase):
 
 
 class CostTests(ListCase):
+    @tag("exhaustive")
     def test_query_count_does_not_grow_with_rows(self):
         for user in (self.root, staff("view_job", "retry_job")):
             self.client.force_login(user)

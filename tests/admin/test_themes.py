@@ -45,7 +45,6 @@ class TemplateTests(SimpleTestCase):
 @alone
 @tag("any-database")
 class ThemeTests(SimpleTestCase):
-    @tag("smoke")
     def test_every_page_renders_under_each_installed_theme(self):
         installed = [theme for theme in THEMES if find_spec(theme.partition(",")[0])]
         if not installed:

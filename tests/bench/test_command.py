@@ -90,7 +90,6 @@ class WholeTests(TransactionTestCase):
         self.assertIn(" done, 0 lost, ", said)
         self.assert_nothing_is_left(process)
 
-    @tag("smoke")
     @tag("any-database")
     def test_project_settings_do_not_affect_the_benchmark(self):
         env = environment() | {"DJANGO_SETTINGS_MODULE": "tests.bench.settings"}

@@ -17,7 +17,7 @@ from unittest import skipUnless
 
 from django.contrib.admin.utils import quote
 from django.contrib.auth.models import User
-from django.test import override_settings, tag
+from django.test import override_settings
 from django.urls import reverse
 
 from django_nobroker import Job, Queue
@@ -67,7 +67,6 @@ class IncidentTests(ProcessTestCase):
         self.record = []
         self.deleted = set()
 
-    @tag("smoke")
     def test_figures_agree_with_the_record_of_the_jobs(self):
         invoices = Job.objects.filter(task=incident.invoice)
         for seconds in (0.005, 0.02):

@@ -229,7 +229,6 @@ class NewProjectTests(ProjectTestCase):
         self.assertIn("To: ann@example.org", output)
         self.assertNotIn("WARNING", output)
 
-    @tag("smoke")
     @skipUnless(find_spec("pytest_django"), "needs pytest-django")
     def test_guide_passes_under_pytest(self):
         guide = page("docs/how-to/test.md")

@@ -10,7 +10,7 @@ from dataclasses import replace
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import (
     Job,
@@ -55,6 +55,7 @@ DAY = 24 * HOUR
 class PropertyTests(Quiet, TestCase):
     """The test is the workers: it knows which functions run. A payload lists its job's gates."""
 
+    @tag("exhaustive")
     def test_bounded(self):
         self.enterContext(mock.patch.object(operate, "CHUNK", PAGE))
         self.locked = []
@@ -81,6 +82,7 @@ class PropertyTests(Quiet, TestCase):
         self.enterContext(mock.patch.object(Changes, "read", read))
         self.check_histories(self.assert_bounded, [self.add_backlog, self.cancel_many] * 2)
 
+    @tag("exhaustive")
     def test_no_idle_key(self):
         self.check_histories(lambda: None, [self.assert_no_idle_key] * 4 + [self.contend])
 
@@ -89,6 +91,7 @@ class PropertyTests(Quiet, TestCase):
             self.assert_exclusive, [self.cancel_running, self.sleep, self.work] * 2
         )
 
+    @tag("exhaustive")
     def test_jobs_merge_only_within_one_queue(self):
         self.check_histories(self.assert_merged_within_queue, [])
 

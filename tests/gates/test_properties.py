@@ -152,6 +152,7 @@ class ProgressTests(HistoryTestCase):
 
 
 class FairnessTests(HistoryTestCase):
+    @tag("exhaustive")
     def test_first_job_of_a_new_key_is_overtaken_a_bounded_number_of_times(self):
         self.for_each_seed(self.history)
 
@@ -188,6 +189,7 @@ class FairnessTests(HistoryTestCase):
 
 
 class UniqueTests(HistoryTestCase):
+    @tag("exhaustive")
     def test_every_request_is_followed_by_a_run_unless_it_expired_or_was_cancelled(self):
         self.for_each_seed(self.history)
 

@@ -5,7 +5,7 @@ GATES_SEEDS sets the number of histories.
 
 import random
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, Rate, Unique
 from django_nobroker.models import KeyControl, Ticket, WorkerProcess
@@ -72,6 +72,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.starts("small", 1, ticks=3)
         self.assertEqual(self.starts("reports", 2), [before[1], *limited])
 
+    @tag("exhaustive")
     def test_next_job_keeps_its_keys_while_its_worker_is_busy_in_another_queue(self):
         enqueue("low", count=9, seconds=4 * LONG)
         self.add_worker("high", "low")
@@ -162,6 +163,7 @@ class PropertyTests(SimulationMixin, TestCase):
     # then counts as unserved, for up to the second time.
     PASSED_OVER_AFTER, PASSED_OVER_FOR = 10, 30
 
+    @tag("exhaustive")
     def test_no_starvation(self):
         for seed in range(SEEDS):
             with self.subTest(seed=seed):

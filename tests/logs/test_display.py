@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.utils.html import escape
 
 from django_nobroker import Queue, Reject, Snooze, transitions
@@ -116,6 +116,7 @@ class MaskingTests(DisplayCase):
         AttemptLog.objects.update(text=encode([Line(0, "INFO", text)]))
         self.assert_masked(job, "api_key=●●●●●●")
 
+    @tag("exhaustive")
     def test_cut_reveals_no_part_of_a_secret(self):
         secret, rest = "zqxj kvwy\nzqxj", " ." * MAX_MESSAGE
         for text in (secret, "https://ann:kvwy1234@example.com/", "Bearer kvwy123456"):

@@ -4,7 +4,6 @@ import signal
 from unittest import skipIf
 
 from django.db import connection
-from django.test import tag
 
 from tests.concurrency.stage import ProcessTestCase
 from tests.support.logs import messages
@@ -28,7 +27,6 @@ class WorkerTests(ProcessTestCase):
             own = [line for line in lines if "connection" not in line]
             self.assertEqual(own, [f"{name} 1", f"{name} 2", f"{name} 3"])
 
-    @tag("smoke")
     def test_each_line_belongs_to_its_job(self):
         self.assert_own_lines([count, count_async] * 30, "--processes=2", "--concurrency=4")
 

@@ -509,6 +509,7 @@ DIALECTS = st.fixed_dictionaries(
 
 @tag("any-database")
 class PropertyTests(SimpleTestCase):
+    @tag("exhaustive")
     @settings(derandomize=True, deadline=None, database=None, max_examples=300)
     @given(TABLES, DIALECTS, st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]))
     def test_table_is_read_correctly_or_refused_with_an_option(self, rows, dialect, encoding):

@@ -87,6 +87,7 @@ class EveryOutputTests(TransactionTestCase):
             for task in (samples.charge, samples.charge_async):
                 task.enqueue(outcome, f"{CANARY}-positional", api_key=f"{CANARY}-keyword")
 
+    @tag("exhaustive")
     def test_secrets_appear_in_no_output(self):
         self.enqueue()
         self.assert_clean(self.worker_outputs() | self.admin_outputs() | self.command_outputs())

@@ -7,7 +7,7 @@ from unittest import skipUnless
 from django.apps import apps
 from django.core.management import call_command
 from django.db import connection
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.utils import translation
 
 from django_nobroker import Queue, conf, transitions
@@ -44,6 +44,7 @@ class MigrationTests(TestCase):
 
 
 class ThereAndBackTests(Quiet, TransactionTestCase):
+    @tag("exhaustive")
     def test_migrating_to_zero_and_back_gives_working_tables(self):
         queue.enqueue_many(range(5))
         try:

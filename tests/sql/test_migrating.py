@@ -328,6 +328,7 @@ class DataMigrationTests(TransactionTestCase):
                 del sys.modules["project_migrations"]
                 del sys.modules["project_migrations.0001_backfill"]
 
+    @tag("exhaustive")
     def test_missing_table_or_column_names_the_dependency(self):
         advice = f'Add ("nobroker", "{app_migrations()[-1].name}") to its dependencies.'
         for state, code in (

@@ -10,7 +10,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.core.management import CommandError
 from django.db import transaction
-from django.test import override_settings
+from django.test import override_settings, tag
 from django.urls import reverse
 from django.utils import timezone
 
@@ -273,6 +273,7 @@ class SendTests(MessageTestCase):
     async def test_asend_reaches_the_job(self):
         self.assertEqual(await asend(await Queue().aenqueue(None), "approval"), 1)
 
+    @tag("exhaustive")
     def test_queryset_of_many_batches(self):
         Queue().enqueue_many(range(1100))
         self.assertEqual(send(Job.objects.order_by("-pk")[:1001], "approval"), 1001)

@@ -5,7 +5,7 @@ import json
 from unittest import mock, skipUnless
 
 from django.core.management import CommandError, call_command
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.django import TestCase as HypothesisTestCase
@@ -161,6 +161,7 @@ class PropertyTests(HypothesisTestCase):
         rows = Schedule.objects.order_by("name").values()
         return [row | {"revision": None, "next_at": None} for row in rows]
 
+    @tag("exhaustive")
     @settings(derandomize=True, deadline=None, database=None, max_examples=50)
     @given(st.lists(st.dictionaries(st.sampled_from("ab"), ENTRIES), min_size=2, max_size=5))
     def test_any_sequence_of_settings_ends_like_a_fresh_install(self, releases):

@@ -110,6 +110,7 @@ class TypedTests(JobAssertions, TestCase):
     def setUp(self):
         received.clear()
 
+    @tag("exhaustive")
     def test_typed_arguments_round_trip(self):
         sent = []
 
