@@ -158,7 +158,7 @@ class FindingTests(PageTestCase):
         with mock.patch.object(stats, "MOST", 20):
             self.assertIn("20+ jobs", self.assert_backlog("At least 10 min").figure)
         transitions.pause("default", "bulk", by=EVIL)
-        self.assertEqual(self.assert_backlog("Paused by ").label, "Paused")
+        self.assertEqual(self.assert_backlog("paused by ").label, "Paused")
         self.assertNotContains(self.client.get(URL), "<script>alert")
 
     @mock.patch.object(backlogs, "LEAST_JOBS", 10)

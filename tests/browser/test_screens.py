@@ -7,8 +7,10 @@ import django
 from django.test import override_settings
 from django.utils import timezone
 
+from django_nobroker import transitions
 from django_nobroker.clock import Ahead
-from django_nobroker.models import Job, Minute, Schedule, WorkerProcess
+from django_nobroker.models import Job, KeyControl, Minute, Schedule, WorkerProcess
+from django_nobroker.transitions import periodic
 from tests.gates.base import admit
 
 from . import axe, night
@@ -95,6 +97,13 @@ class ScreenTests(BrowserTestCase):
         admit()
         Job.objects.filter(state="leased").update(lease_expires_at=Ahead(600))
         Schedule.objects.update(skipped=0, skipped_at=None)
+        periodic.resume_schedule("default", "tidy")
+        KeyControl.objects.update(paused_until=None, override=None)
+        earlier = Job.objects.dead().exclude(task__endswith="publish_prices")
+        earlier.update(finished_at=Ahead(-8 * 24 * 3600))
+        transitions.resume("default", "newsletter")
+        flood = Job.objects.filter(queue="newsletter", state="ready")
+        flood.update(task=self.slow_task, available_at=Ahead(-400))
         self.go("joboverview_changelist")
 
     def change_payload(self):

@@ -70,6 +70,8 @@ def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
         task = cells.link(links.url("job", "task", one.task), one.task.rpartition(".")[2])
         text = _("{figure}, last {task}") if kind in WITH_ERROR else _("{figure}, mostly {task}")
         figure = format_html(text, figure=figure, task=task)
+    if error and kind == Kind.DEAD_LETTERS and one.figures["jobs"] > 1:
+        error = format_html(_("Latest: {}"), error)
     calm_style = "scheduled" if kind.level == Level.NOTE else "retrying"
     return Row(
         finding=one,

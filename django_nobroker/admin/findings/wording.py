@@ -141,10 +141,12 @@ def words(one: Finding, now: datetime) -> Words:
     if one.kind in (Kind.BACKLOG, Kind.LONG_WAIT):
         details.append(_outlook(figures))
     if figures.get("by"):
-        text = _("Set by %s.") if one.kind == Kind.THROTTLED_TASK else _("Paused by %s.")
+        text = _("Set by %s.") if one.kind == Kind.THROTTLED_TASK else _("It was paused by %s.")
         details.append(text % figures["by"])
     if figures.get("until"):
-        details.append(_("Resumes at %s.") % _time(datetime.fromisoformat(figures["until"]), now))
+        details.append(
+            _("It resumes at %s.") % _time(datetime.fromisoformat(figures["until"]), now)
+        )
     return Words(str(label), figure % params, " ".join(details).strip())
 
 
