@@ -103,11 +103,11 @@ class ErrorTests(TestCase):
         """Let the lease of the lane of that number fail."""
         calls = []
 
-        def lease(alias, claim):
+        def lease(alias, claim, *rest):
             calls.append(claim)
             if len(calls) == number:
                 raise OperationalError("gone")
-            return self.lease(alias, claim)
+            return self.lease(alias, claim, *rest)
 
         self.lease = transitions.lease
         return mock.patch.object(transitions, "lease", lease)
