@@ -102,7 +102,7 @@ class JobListAdmin(BaseAdmin):
             own = [one for one in self.actions or () if getattr(one, "__name__", one) == name]
             if any(find(one, *args, **kwargs) for one in own if not _is_built_in(one)):
                 return None
-            if name in REPLACED_BY_SITE and name in dict(self.admin_site.actions):
+            if name in REPLACED_BY_SITE and any(name == one[0] for one in self.admin_site.actions):
                 return None
         return find(action, *args, **kwargs)
 
