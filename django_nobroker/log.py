@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 if TYPE_CHECKING:
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 __all__ = ["JobFilter", "JobLogHandler"]
 
 current: ContextVar[RunLog | None] = ContextVar("nobroker_log", default=None)
-# Workers set `current` only once the process has created a handler or a filter that reads it.
-is_used = False
 _OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
 _TASK_LOGGERS = ("django.tasks", "django_tasks")
 _handlers: WeakSet[JobLogHandler] = WeakSet()
@@ -31,8 +29,6 @@ class JobLogHandler(logging.Handler):
     """Stores what a job logs, for its admin page and `nobroker show`. It sends no queries."""
 
     def __init__(self, level: int | str = logging.NOTSET) -> None:
-        global is_used
-        is_used = True
         super().__init__(level)
         _handlers.add(self)
 
@@ -73,12 +69,6 @@ class JobLogHandler(logging.Handler):
 
 class JobFilter(logging.Filter):
     """Gives records `job_id`, `queue`, `task`, `attempt` and `worker`, or "-" outside a job."""
-
-    def __new__(cls, *args: object, **kwargs: object) -> Self:
-        # Not in __init__(), which the subclass of a filter doesn't have to call.
-        global is_used
-        is_used = True
-        return super().__new__(cls)
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Add the attributes that the record lacks, and let it pass."""

@@ -1,12 +1,14 @@
 """Jobs that log."""
 
 import asyncio
+import logging
 import time
 
 from asgiref.sync import sync_to_async
 from django.db import transaction
 
 from django_nobroker import task
+from django_nobroker.log import JobFilter, JobLogHandler
 from tests.support import DEADLINE
 from tests.support.logs import logger
 
@@ -47,3 +49,12 @@ def report_failure(library):
             1 / divisor
         except TypeError:
             chosen.exception(f"Failed in {library}.")
+
+
+@task
+def set_up_logging():
+    handler = JobLogHandler()
+    handler.addFilter(JobFilter())
+    handler.setFormatter(logging.Formatter("%(job_id)s %(message)s"))
+    logger.addHandler(handler)
+    logger.warning("Ready.")

@@ -12,7 +12,7 @@ from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue, Snooze, policy
-from django_nobroker.log import JobFilter, JobLogHandler, current
+from django_nobroker.log import JobFilter, JobLogHandler
 from django_nobroker.models import AttemptLog
 from django_nobroker.reports.jobs.logs import logs_of
 from django_nobroker.testing import run_due
@@ -170,13 +170,7 @@ class HandlerTests(Quiet, TestCase):
 
 
 @tag("any-database")
-@mock.patch("django_nobroker.log.is_used", False)
 class FilterTests(TestCase):
-    def test_job_has_no_log_without_a_filter_or_handler(self):
-        seen = []
-        ran(lambda job: seen.append(current.get()))
-        self.assertEqual(seen, [None])
-
     def test_attributes_are_added_but_not_overwritten(self):
         def handler(job):
             self.context = copy_context()

@@ -9,7 +9,7 @@ from tests.concurrency.stage import ProcessTestCase
 from tests.support.logs import messages
 from tests.support.roles import Role
 
-from .jobs import count, count_async, hang, report_failure
+from .jobs import count, count_async, hang, report_failure, set_up_logging
 
 
 class WorkerTests(ProcessTestCase):
@@ -42,6 +42,11 @@ class WorkerTests(ProcessTestCase):
                 self.assertEqual(said.count(f"Failed in {library}."), 1)
         self.assertIn(f"INFO job={results['logging'].id} Trying", said)
         self.assertEqual(messages(silent), [])
+
+    def test_first_handler_and_filter_cover_the_job_that_creates_them(self):
+        result = set_up_logging.enqueue()
+        self.worker(None, "--burst").wait()
+        self.assertEqual(messages(result), [[f"{result.id} Ready."]])
 
     def test_forked_workers_store_lines(self):
         self.assert_own_lines([count, count_async] * 3, "--processes=2", "--preload")

@@ -140,16 +140,10 @@ class FailureTests(Quiet, TransactionTestCase):
         self.assertEqual(logged_jobs(), [job.pk for job in jobs[2:]])
 
     def test_lines_that_arrive_during_a_save_are_saved_next(self):
-        def save_and_log(alias, rows, save=logs.save):
-            save(alias, rows)
-            run.append(0, logging.INFO, "last")
-            run.close(keep=True)
-
-        Queue().enqueue(1)
-        job, bench = Queue().lease_one(), Bench()
-        run = job_logs.RunLog(job, bench.context.logs)
-        run.append(0, logging.INFO, "first")
-        with mock.patch.object(logs, "save", save_and_log):
+        job, bench, save = Queue().enqueue("last"), Bench(echo), logs.save
+        [claimed] = bench.claimer.claim()
+        claimed.log.append(0, logging.INFO, "first")
+        with mock.patch.object(logs, "save", lambda *args: (save(*args), attempt(claimed))):
             bench.maintenance.logs.finish()
         bench.maintenance.logs.finish()
         self.assertEqual(messages(job), [["first", "last"]])
