@@ -1,7 +1,6 @@
 """A backlog that uses every feature, and what workers, a site and operators do with it."""
 
 from datetime import timedelta
-from functools import partial
 
 from django.utils import timezone
 
@@ -117,13 +116,19 @@ class Backlog:
                 self._advance_clock(10)
                 poll(bench)
 
-    def hold(self):
+    def throttle(self):
         enqueue("held", SIZE // 2)
+        pause_task(ALIAS, echo)
+        throttle_task(ALIAS, echo, 2)
+
+    def hold(self):
         bench = Bench(queues=["held"], concurrency=5)
-        for change in (pause_task, partial(throttle_task, count=2), resume_task):
-            change(ALIAS, echo)
+        for _ in range(3):
             self._advance_clock(10)
             poll(bench)
+
+    def resume(self):
+        resume_task(ALIAS, echo)
 
     def maintain(self):
         abandoned = [job.pk for queue in ("plain", "key") for job in Queue(queue).lease(5)]

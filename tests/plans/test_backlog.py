@@ -74,7 +74,9 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
         with as_worker():
             self.assert_reads_at_most(FREQUENT, backlog.work)
         self.assert_reads_at_most(by_default, backlog.call)
+        self.assert_reads_at_most(OCCASIONAL, backlog.throttle)
         self.assert_reads_at_most(by_default, backlog.hold)
+        self.assert_reads_at_most(OCCASIONAL, backlog.resume)
         store_logs(self)
         backlog.log()
         for work in (backlog.maintain, backlog.monitor, backlog.browse, backlog.operate):
