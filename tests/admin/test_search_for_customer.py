@@ -55,6 +55,41 @@ class CustomerTests(PageTestCase):
         Attempt.objects.create(job_id=call(), fence=1, number=1, message="No order 42421")
         self.assert_finds(ids, "4242", "#4242", "charge 4242", "charge(4242)")
 
+    def test_part_of_a_date_or_time_is_no_number(self):
+        call("2026-12-31 12:12:12", "31/12/2026", "12/31/2026", "2026/12/31", "31.12.2026")
+        self.assert_finds([], "charge 12", "charge 31", "charge 2026")
+
+    def test_number_in_a_path_or_after_a_year_is_found(self):
+        own = ["invoices/2026/4242.pdf", "tenants/4242/2026/", "/v1/4242", "INV-2026-4242"]
+        self.assert_finds([*map(call, own)], "4242")
+
+    def test_host_is_found_without_its_port(self):
+        own, _ = (call(error=f"No route to 10.0.0.{n}:6379 or db-{n}:5432") for n in (5, 55))
+        self.assert_finds([own], "10.0.0.5", "db-5", "db-5 5432")
+
+    def test_part_of_an_error_class_may_have_a_digit(self):
+        self.assert_finds([call(error_class="boto3.S3UploadFailedError")], "s3", "S3Upload")
+
+    def test_string_in_a_call_or_a_list_matches_only_as_a_whole(self):
+        own = call("acme", ["ann@example.com"], error="No tenant=acme.")
+        for slug in ("acme-corp", "acme_eu", "acmes", "my-acme"):
+            call(slug, ["joann@example.com"], error=f"No tenant={slug}.")
+        self.assert_finds([own], 'charge("acme")', '["ann@example.com"]', "tenant=acme")
+
+    def test_usual_mentions_of_an_object_are_found(self):
+        errors = ("No user with id {}", "Key (user_id)=({}) is missing", "User object ({})")
+        for pk in (120, 12):
+            ids = [call(error=error.format(pk)) for error in errors]
+            ids += [call("auth.User", pk), call(model="auth.user", pk=pk)]
+        call(7, "new_user", 12)
+        self.assert_finds(ids, "user 12")
+
+    def test_name_and_number_may_be_typed_with_id_or_punctuation(self):
+        own, _ = (call({"client_id": pk, "n": 42}, error=f"client_id: {pk} = ?") for pk in (42, 7))
+        typed = ("client id 42", "client_id: 42", "client_id = 42", "'client_id': 42")
+        self.assert_finds([own], *typed)
+        self.assertEqual(self.found('"client_id":42', with_secrets=True), {own})
+
     def test_long_list_of_numbers_stays_within_the_limits_of_the_regex_engine(self):
         job = call(user_ids=[*range(10_000, 20_000), 11])
         for text, ids in (("11", {job}), ("user 11", {job}), ("1", set())):

@@ -18,15 +18,18 @@ _HEX = "[0-9a-f]"
 _LETTER = "[0-9a-z]"
 _ADDRESS = "[-+_0-9a-z\u00df-\u024f]"
 
-# What makes a number a part of something else: a decimal, a time, a negative number or a UUID.
-_BEFORE_NUMBER = ("[0-9][-:./]", "^-", r"[\x00 =:,(\[]-", f"{_HEX}{{8}}-", f"-{_HEX}{{4}}-")
-_AFTER_NUMBER = f"(?![-:./][0-9]|-{_HEX}{{4}}-{_HEX}{{4}}-)"
+# What makes a number a part of something else: a decimal, a negative number or a UUID.
+_BEFORE_NUMBER = ("[0-9][.]", "^-", r"[\x00 =:,(\[]-", f"{_HEX}{{4}}-{_HEX}{{4}}-")
+_AFTER_NUMBER = f"(?![-.][0-9]|-{_HEX}{{4}}-{_HEX}{{4}}-)"
 _BEFORE_LINE_NUMBER = ("[,:] line ", "[.]py:")
+# A number that could be a part of a date or a time.
+_DATE_PART = re.compile(r"([0-9]{1,2}|(19|20)[0-9]{2})\b")
 
-# What may stand between a name and its number, as in `order #7`, `order_ids=[3, 7]` and
-# `"order": {"id": 7}`.
-_GAP = r"""[- _"'=:#/(\{\\]{0,6}"""
-_ID = f"(?:{_GAP}(?:id|pk|no|number)s?)"
+# What may stand between a name and its number, as in `order #7`, `order_ids=[3, 7]`,
+# `"order": {"id": 7}` and `Order with id 7`.
+_GAP = r"""[- _"'=:#/()\{\\]{0,6}"""
+ID_WORDS = ("id", "pk", "no", "number", "object")
+_ID = f"(?:(?: with)?{_GAP}(?:{'|'.join(ID_WORDS)})s?)"
 _LIST = r"""(?:\[(?:[0-9"', ]*["', ])?)?"""
 
 
@@ -65,13 +68,23 @@ class Term:
 def unquoted(text: str) -> Term:
     """Return the term for a text without quotes: no identifier may continue past its ends."""
     words = text.lower().split() or [""]
-    return Term(text, _before(words[0]), _after(words[-1]))
+    before = _before(words[0]) if _IDENTIFIER.match(words[0]) else ""
+    return Term(text, before, _after(words[-1]) if _IDENTIFIER.match(words[-1]) else "")
+
+
+def argument(text: str) -> Term:
+    """Return the term for a string in a call. Any single word there may identify a customer."""
+    if re.fullmatch(r"[-.a-z_]+", word := text.lower()):
+        return Term(text, _before(word), _after(word))
+    return unquoted(text)
 
 
 def labelled(name: str, key: str) -> Term:
     """Return the term for a name that is followed by this key, as in `order_id=42`."""
-    value = f"{re.escape(key.lower())}{_end(key.lower())}"
-    return Term(name, _not_after("[a-z]"), f"s?{_ID}?{_GAP}{_LIST}{value}")
+    value = f"{re.escape(key.lower())}{_after(key.lower())}"
+    # A model's label and its key may be two arguments, as in `("shop.Order", 42)`.
+    comma = f"(?<=[.]{re.escape(name.lower())})[\"'],"
+    return Term(name, _not_after("[a-z]"), f"(?:s|{comma})?{_ID}?{_GAP}{_LIST}{value}")
 
 
 def with_any_id(name: str) -> Term:
@@ -81,13 +94,15 @@ def with_any_id(name: str) -> Term:
 
 
 def _before(word: str) -> str:
-    if not (_IDENTIFIER.match(word) and re.match(r"\w", word)):
+    if not re.match(r"\w", word):
         return ""
     if re.match(r"\w+=", word):
         return _not_after("[_0-9a-z]")
-    if "@" in word:
+    if _is_address_or_slug(word):
         return f"{_not_after(_ADDRESS)}(?<!{_LETTER}[.'].)"
-    others = (*_BEFORE_NUMBER, *_BEFORE_LINE_NUMBER) if re.match(r"[0-9]+\b", word) else ()
+    others = [*_BEFORE_NUMBER, *_BEFORE_LINE_NUMBER] if re.match(r"[0-9]+\b", word) else []
+    if _DATE_PART.match(word):
+        others.append("[0-9][-:/]")
     # In stored JSON, a character outside ASCII ends with a hexadecimal digit.
     start = rf"(?:{_not_after(_LETTER)}|(?<=\\u{_HEX}{{4}}.))"
     return start + "".join(f"(?<!{one}.)" for one in others)
@@ -99,12 +114,16 @@ def _not_after(characters: str) -> str:
 
 
 def _after(word: str) -> str:
-    return _end(word) if _IDENTIFIER.match(word) and word[-1].isalnum() else ""
-
-
-def _end(word: str) -> str:
-    if "@" in word:
-        return f"(?![-.]?{_LETTER})"
+    if not word[-1].isalnum():
+        return ""
+    if _is_address_or_slug(word):
+        return f"(?![-._]?{_LETTER})"
+    if _DATE_PART.fullmatch(word):
+        return f"(?!{_LETTER}|[:/][0-9]){_AFTER_NUMBER}"
     # The first group of a UUID is often used as its short form.
     is_number = word[-1].isdecimal() and not re.fullmatch(f"(?=.*[a-f]){_HEX}{{8}}", word)
     return f"(?!{_LETTER}){_AFTER_NUMBER if is_number else ''}"
+
+
+def _is_address_or_slug(word: str) -> bool:
+    return "@" in word or not re.search("[0-9]", word)

@@ -71,7 +71,9 @@ def model_labels(name: str) -> list[str]:
 
 def has_stored_name(term: Term) -> Q:
     """Return the condition that a job's task, handler, subject or error class matches."""
-    found = _contains("error_class", term) | _has_handler(term.text)
+    # "S3" finds S3UploadFailedError, but a number may be a customer's.
+    part = Term(term.text) if term.text[:1].isalpha() else term
+    found = _contains("error_class", part) | _has_handler(term.text)
     return found | _has_name("task", term.text) | _has_name("subject", term.text)
 
 

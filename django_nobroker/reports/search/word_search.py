@@ -30,13 +30,14 @@ MOST_CHARACTERS = 2000
 MOST_SUGGESTED = 3
 
 _JOB_ID = re.compile(r"(job\s+)?#?(\d+)", re.IGNORECASE)
-_CALL = re.compile(r"[\w.]+\(.*\)")
+# A call, or a text with a list of strings.
+_CODE = re.compile(r"""[\w.]+\(.*\)|.*\[["'].*\].*""")
 # Phones type curly quotes.
 _STRAIGHT = str.maketrans("“”„", '"""')
 # A quote that isn't closed is ignored.
 _WORD = re.compile(
     r"""
-    ( \w+="[^"]*" | \w+='[^']*' | "\w+":\ (?:"[^"]*"|[-\w.]+) )  # a name with its value
+    ( \w+="[^"]*" | \w+='[^']*' | "\w+":\ ?(?:"[^"]*"|[-\w.]+) )  # a name with its value
     | "([^"]*)" | '([^']*)'(?!\w)
     | ((?:[^\s"(),] | (?<=\d),(?=\d{3}\b))+)  # "1,000" is one word
     """,
@@ -111,10 +112,14 @@ class WordSearch:
             subjects = [f"{label}:{word.text}" for label in text_search.model_labels(name)]
             return Job.objects.using(self.alias).filter(subject__in=subjects).exists()
 
+        # "order id: 42" and "order = 42" mean "order 42".
+        fillers = ("", *terms.ID_WORDS)
+        words = [one for one in self.words if one.text.strip(":=#").lower() not in fillers]
+        pairs = ((name.text.rstrip(":="), word) for name, word in pairwise(words))
         return [
-            Reference(name.text, word.text)
-            for name, word in pairwise(self.words)
-            if name.text[0].isalpha() and is_key(name.text, word)
+            Reference(name, word.text)
+            for name, word in pairs
+            if name[0].isalpha() and is_key(name, word)
         ]
 
     @cached_property
@@ -227,8 +232,8 @@ def _is_consistent(reference: Reference, has_text: Callable[[Term], Q]) -> Q:
 
 
 def _split(text: str) -> list[Term]:
-    # In a call, quotes only mark a string.
-    quoted = terms.unquoted if _CALL.fullmatch(text) else Term
+    # In code, quotes only mark a string.
+    quoted = terms.argument if _CODE.fullmatch(text) else Term
     words = (
         quoted(double or single)
         if double or single
