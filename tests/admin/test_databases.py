@@ -46,6 +46,10 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
                 self.assertNotContains(page, f"{hidden}.Declined")
                 self.assertContains(page, f'<a href="{other}">{hidden}</a>', html=True)
 
+    def test_calm_overview_says_that_it_covers_one_database(self):
+        Job.objects.update(state="done")
+        self.assertContains(self.client.get("/admin/nobroker/joboverview/"), "its own overview")
+
     def test_project_with_one_database_has_no_links(self):
         with override_settings(TASKS={"default": BACKEND}):
             self.assertNotContains(self.client.get(MAIN), "nobroker-databases")

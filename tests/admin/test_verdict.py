@@ -17,6 +17,8 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import include, path
 
 from django_nobroker.admin import DeadLetterAdmin, JobAdmin, ScheduleAdmin, WorkerAdmin
+from django_nobroker.admin.findings import visibility
+from django_nobroker.models import DeadLetter
 from django_nobroker.reports import health
 from django_nobroker.reports.health import Kind
 from tests.support import incidents
@@ -188,6 +190,15 @@ class VerdictTests(Quiet, PageTestCase):
     def test_hidden_dead_letters_are_not_named(self):
         with self.scene("dead_letters"), hiding(DeadLetterAdmin):
             self.assertNotContains(self.client.get(URL), "secret")
+
+    def test_narrowed_admin_counts_only_its_own_dead_letters(self):
+        with self.scene("dead_letters"):
+            with mock.patch.object(visibility, "count_dead", side_effect=AssertionError):
+                self.assertContains(self.client.get(URL), "3 jobs died")
+            for job in DeadLetter.objects.all():
+                own = DeadLetter.objects.using("default").filter(pk=job.pk)
+                with mock.patch.object(DeadLetterAdmin, "get_queryset", return_value=own):
+                    self.assertContains(self.client.get(URL), "1 job died")
 
     def test_narrowed_admin_shows_the_findings_of_its_own_jobs(self):
         whole = JobAdmin.get_queryset

@@ -9,9 +9,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ...models import DeadLetter, Job, QueueControl, Schedule, WorkerProcess
+from ...models import DeadLetter, Job, QueueControl, Schedule, State, WorkerProcess
 from ...models.membership import Among
 from ...reports.health import Finding, Kind
+from ...reports.health.tasks import count_dead
+from ...reports.jobs.states import stored_as
 from ..display import cells
 from ..navigation import Bar
 
@@ -48,13 +50,13 @@ def _listed(bar: Bar, model: Any, found: list[Finding], about: str) -> list[Find
 
 
 def _with_letters(bar: Bar, found: list[Finding]) -> list[Finding]:
-    """Drop the notes on dead letters whose newest job the list of dead letters hides."""
+    """Count the dead letters again if their list hides some."""
     letters = bar.visible(DeadLetter, "deadletter_groups")
-    ids = [one.job for one in found if one.kind == Kind.DEAD_LETTERS]
-    shown = (
-        set() if letters is None else set(letters.filter(pk__in=ids).values_list("pk", flat=True))
-    )
-    return [one for one in found if one.kind != Kind.DEAD_LETTERS or one.job in shown]
+    others = [one for one in found if one.kind != Kind.DEAD_LETTERS]
+    if letters is None or len(others) == len(found):
+        return others
+    is_whole = letters.query.where == DeadLetter.objects.filter(stored_as([State.DEAD])).query.where
+    return found if is_whole else others + count_dead(letters)
 
 
 def _among(jobs: Any, found: list[Finding]) -> Iterator[Finding]:

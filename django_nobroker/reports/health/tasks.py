@@ -125,9 +125,13 @@ def slower(facts: Facts) -> Iterator[Finding]:
 
 
 def dead_letters(facts: Facts) -> list[Finding]:
-    """Count the dead letters of the last week by task, the most frequent first."""
-    dead: Any = Job.objects.using(facts.alias).settled(State.DEAD).order_by("-finished_at", "-id")
-    dead = dead.filter(finished_at__gt=Ahead(-periods.WEEK.seconds))
+    """Find the tasks with dead letters in the last week."""
+    return count_dead(Job.objects.using(facts.alias).settled(State.DEAD))
+
+
+def count_dead(jobs: Any) -> list[Finding]:
+    """Count the last week of these dead jobs by task, the most frequent first."""
+    dead = jobs.filter(finished_at__gt=Ahead(-periods.WEEK.seconds)).order_by("-finished_at", "-id")
     rows = list(dead.values_list("pk", "task", "queue", "finished_at")[:RECENT_ROWS])
     found: dict[str, Finding] = {}
     name_of = conf.current().task_or_handler
