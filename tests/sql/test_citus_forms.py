@@ -153,6 +153,8 @@ class RefusedFormsTests(TestCase):
                 queue.nack(second)
                 self.assertEqual(queue.jobs.cancel(), 4)
                 self.assertEqual(queue.jobs.retry(delay=600, spread=60, keep_times=True), 4)
+                self.assertEqual(queue.jobs.cancel(), 4)
+                self.assertEqual(queue.jobs.retry(delay=600, spread=60), 4)
                 self.assertEqual(queue.jobs.run_now(), 4)
                 queue.purge()
 
