@@ -89,6 +89,7 @@ def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> H
         context |= task_controls.context(request, task, hold_of(task, held))
     if task in report.tasks and report.tasks[task].current.attempts:
         context |= charted(page.intervals(task))
+        context["failures_url"] = page.failures_url(task)
     return pages.render(request, "task" if task else "tasks", context)
 
 
@@ -153,6 +154,10 @@ class _Page:
                 urls = (done if counts.done else "", failed if counts.failed else "")
                 found.append(Interval(start, end, counts, *urls))
         return found
+
+    def failures_url(self, task: str) -> str:
+        has_failed = self.report.tasks[task].current.failed
+        return self._jobs_url(task, failed_since=self.report.edges[0]) if has_failed else ""
 
     def slowest(self, task: str) -> list[dict[str, Any]]:
         rows: Any = self.pages.get_queryset(self.request)

@@ -52,6 +52,10 @@ class ControlTests(ControlCase):
                     self.assertNotContains(page, "2,147")
             run_due()
 
+    def test_only_a_throttled_task_shows_its_limit(self):
+        self.assertNotRegex(self.client.get(PAGE).text, 'name="count"[^>]*value=')
+        self.assertRegex(self.post("throttle", count=3).text, 'name="count"[^>]*value="3"')
+
     def test_invalid_input_changes_nothing(self):
         for value in ("0", "-1", "two", "nan"):
             for action in ("pause", "throttle"):
