@@ -93,6 +93,29 @@ class FindingTests(PageTestCase):
         self.assertContains(page, "2 similar findings")
         self.assertEqual(len(self.click(page, "Show more").context["findings"]), 7)
 
+    def test_rows_keep_their_places_when_one_count_overtakes_another(self):
+        count_attempts("shop.mail", "shop.pay", failed=9, at=ago(9))
+        for task, minutes, failed in (("shop.mail", 8, 10), ("shop.pay", 7, 50)):
+            count_attempts(task, failed=failed, at=ago(minutes))
+            rows = self.client.get(URL).context["findings"]
+            self.assertEqual([strip_tags(row.name) for row in rows], ["mail", "pay"])
+
+    def test_old_failures_are_marked_and_do_not_displace_current_ones(self):
+        count_attempts(*(f"shop.bill{number}" for number in range(5)), failed=99, at=ago(540))
+        count_attempts("shop.pay", failed=9)
+        page = self.client.get(URL)
+        self.assertEqual(page.context["findings"][0].finding.task, "shop.pay")
+        self.assertContains(page, "No failures in the last hour.", count=4)
+        self.assertContains(page, 'class="button">Pause task', count=1)
+
+    def test_page_of_a_failing_task_links_to_its_failed_jobs(self):
+        job = bury(wrapped, "down", task="shop.pay")
+        bury(wrapped, "other")
+        count_attempts("shop.pay", failed=9)
+        page = self.client.get(reverse("admin:nobroker_job_task", args=["shop.pay"]))
+        url = re.search('Failed attempts</dt><dd><a href="(.*?)"', page.text)[1]
+        self.assertEqual(self.listed(self.client.get(html.unescape(url))), {job.pk})
+
     def test_dead_letters_are_noted_for_a_week(self):
         for hours in (6, 160, 170):
             bury(wrapped, "down", task="shop.pay", hours_ago=hours)
@@ -127,7 +150,7 @@ class FindingTests(PageTestCase):
         Minute.objects.create(queue="orders", minute=ago(2), failed=90)
         Minute.objects.create(queue="images", minute=ago(2), done=5, failed=20)
         rows = self.client.get(URL).context["findings"]
-        self.assertEqual([strip_tags(row.name) for row in rows], ["nightly", "pay", "images"])
+        self.assertEqual([strip_tags(row.name) for row in rows], ["pay", "nightly", "images"])
 
     def test_failures_of_uncounted_tasks_link_to_no_list(self):
         count_attempts(TaskTotal.OTHERS, failed=9)

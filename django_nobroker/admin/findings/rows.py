@@ -34,6 +34,7 @@ class Row(NamedTuple):
 
     finding: Finding
     style: str
+    is_dormant: bool
     label: str
     name: str
     caption: str
@@ -49,7 +50,9 @@ def context(pages: BaseAdmin, request: HttpRequest, findings: Sequence[Finding])
     hidden = Counter(one.kind for one in findings) - Counter(one.kind for one in visible)
     most = MOST_OF_A_KIND if "more" in request.GET else MOST_ROWS
     shown = [
-        one for _kind, same in groupby(visible, lambda one: one.kind) for one in [*same][:most]
+        one
+        for _kind, same in groupby(visible, lambda one: one.kind)
+        for one in _in_steady_order([*same], most)
     ]
     errors = _errors(
         pages, request, [one.job for one in shown if one.job and one.kind in WITH_ERROR]
@@ -62,6 +65,15 @@ def context(pages: BaseAdmin, request: HttpRequest, findings: Sequence[Finding])
     }
 
 
+def _in_steady_order(findings: list[Finding], most: int) -> list[Finding]:
+    """Return the worst N findings of a kind by name, the dormant ones last.
+
+    In the order of their figures, two rows could swap just as the user clicks a button.
+    """
+    worst = sorted(findings, key=wording.is_dormant)[:most]
+    return sorted(worst, key=lambda one: (wording.is_dormant(one), one.subject))
+
+
 def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
     kind, now = one.kind, datetime.now(UTC)
     words, (name, caption) = wording.words(one, now), _names(one)
@@ -72,15 +84,18 @@ def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
         figure = format_html(text, figure=figure, task=task)
     if error and kind == Kind.DEAD_LETTERS and one.figures["jobs"] > 1:
         error = format_html(_("Latest: {}"), error)
+    if error and words.detail:
+        error = format_html("{}<div>{}</div>", error, words.detail)
     calm_style = "scheduled" if kind.level == Level.NOTE else "retrying"
     return Row(
         finding=one,
         style="dead" if kind.is_urgent else calm_style,
+        is_dormant=wording.is_dormant(one),
         label=words.label,
         name=cells.link(links.subject(one), name),
         caption=caption,
         figure=figure,
-        detail=error if kind in WITH_ERROR else words.detail,
+        detail=error if error and kind in WITH_ERROR else words.detail,
         when=wording.when(one, now),
         buttons=[
             each for each in links.remedies(one) if each.url and may(request, each.permission)

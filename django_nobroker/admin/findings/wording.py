@@ -140,6 +140,8 @@ def words(one: Finding, now: datetime) -> Words:
     details = [detail % params]
     if one.kind in (Kind.BACKLOG, Kind.LONG_WAIT):
         details.append(_outlook(figures))
+    if is_dormant(one):
+        details.append(str(_("No failures in the last hour.")))
     if figures.get("by"):
         text = _("Set by %s.") if one.kind == Kind.THROTTLED_TASK else _("It was paused by %s.")
         details.append(text % figures["by"])
@@ -148,6 +150,11 @@ def words(one: Finding, now: datetime) -> Words:
             _("It resumes at %s.") % _time(datetime.fromisoformat(figures["until"]), now)
         )
     return Words(str(label), figure % params, " ".join(details).strip())
+
+
+def is_dormant(one: Finding) -> bool:
+    """Return whether a task last failed over an hour ago, and is yet to show that it works."""
+    return one.kind == Kind.FAILING_TASK and one.figures.get("failed_last_hour") == 0
 
 
 def when(one: Finding, now: datetime) -> tuple[str, str]:

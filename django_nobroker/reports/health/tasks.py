@@ -44,7 +44,8 @@ def failing(facts: Facts) -> Iterator[Finding]:
             facts.is_paused(one.task, queue) for queue in {each.queue for each in attempts} or {""}
         ):
             continue
-        finding = Finding(Kind.FAILING_TASK, task=one.task, since=one.since, figures=one.figures)
+        figures = one.figures | {"failed_last_hour": one.failed_last_hour}
+        finding = Finding(Kind.FAILING_TASK, task=one.task, since=one.since, figures=figures)
         if attempts:
             # A job that has succeeded since no longer shows its error.
             last = max(attempts, key=lambda each: (each.state != State.DONE, each.id))
