@@ -21,6 +21,8 @@ UNUSED = (
     "schedules",
     "tasks",
 )
+# Screens whose charts are below the first screenful.
+TALL = ("task",)
 
 
 class Pictures:
@@ -34,7 +36,7 @@ class Pictures:
         if not self._wanted or name in UNUSED:
             return
         # "initial": Playwright would hide the caret by an inline style, which the page refuses.
-        shot = page.screenshot(caret="initial", animations="allow")
+        shot = page.screenshot(caret="initial", animations="allow", full_page=name in TALL)
         with Image.open(BytesIO(shot)) as picture:
             small = picture.convert("RGB").quantize(COLOURS, dither=Image.Dither.NONE)
         FOLDER.mkdir(exist_ok=True)
