@@ -54,7 +54,9 @@ class ListTests(TestCase):
             queue.nack(job, delay=3600)
         minute("mail", back=9, done=1)
         minute("mail", back=1, failed=3)
-        self.assertContains(self.client.get(reverse(LIST)), "The latest jobs have failed")
+        self.assertIn(
+            "mail Queue The latest jobs have failed", text(self.client.get(reverse(LIST)))
+        )
 
     def test_stalled_queue_is_reported_until_it_moves_or_is_paused(self):
         alter(Queue("mail").enqueue(1), available_at=Ahead(-3600))
@@ -73,7 +75,7 @@ class ListTests(TestCase):
         expire(Queue("mail").lease_one())
         Schedule.objects.create(name="sync", every=60, payload_text="1", next_at=Ahead(-600))
         page = self.client.get(reverse(LIST))
-        self.assertContains(page, "Jobs have expired leases")
+        self.assertIn("mail Queue Jobs have expired leases", text(page))
         self.assertIn("Late sync", text(page))
 
     @override_settings(NOBROKER={"ENVIRONMENT": "staging"})

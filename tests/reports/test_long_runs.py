@@ -4,6 +4,7 @@ import json
 import sys
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
+from operator import attrgetter
 from unittest import skipUnless
 
 from django.core.management import call_command
@@ -42,7 +43,8 @@ class LongRunTests(TestCase):
         found = health.check("default")
         self.assertEqual(found.problems, [])
         shown = health.find(health.Facts("default", depth=health.Depth.QUEUE_PAGE), "mail")
-        self.assertEqual([one.job for one in shown], [one.job for one in found.findings])
+        about = attrgetter("kind", "queue", "task", "job")
+        self.assertEqual([*map(about, shown)], [*map(about, found.findings)])
         return " ".join(found.warnings)
 
     def test_long_run_is_a_warning_even_if_its_task_is_unknown_here(self):

@@ -27,6 +27,7 @@ from django_nobroker.reports.metrics import text as metrics_text
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.gates.base import admit, elapse
+from tests.support.admin.queues import text
 from tests.support.admin.users import staff
 from tests.support.commands import nobroker
 from tests.support.reports import scrape
@@ -366,7 +367,7 @@ class FailingQueueTests(HealthCase):
         Minute.objects.create(queue="default", minute=Ahead(-70), failed=1)
         self.client.force_login(staff("view_job"))
         response = self.client.get(reverse("admin:nobroker_queuecontrol_changelist"))
-        self.assertContains(response, "The latest jobs have failed")
+        self.assertIn("default Queue The latest jobs have failed", text(response))
 
 
 class BlockerTests(HealthCase):

@@ -97,7 +97,7 @@ MESSAGES: dict[Kind, Any] = {
     ),
     Kind.FAILING_TASK: _(
         "Failing: %(names)s. To see the error, run %(show)s with the job's ID. To stop a task, "
-        "run manage.py nobroker pause --task with its name."
+        "run manage.py nobroker pause --task with its name. For a handler, pause its queue."
     ),
     Kind.UNKNOWN_TASK: _(
         "Workers can't import %(names)s. Deploy the code, or cancel the jobs. They die after "
