@@ -75,7 +75,8 @@ class FindingTests(PageTestCase):
         bury(wrapped, "other")
         count_attempts("shop.pay", done=[1] * 50, at=ago(20))
         count_attempts("shop.pay", done=[1], failed=9, at=start)
-        row, *_others = self.client.get(URL).context["findings"]
+        row, *others = self.client.get(URL).context["findings"]
+        self.assertNotIn(row.finding.kind, [other.finding.kind for other in others])
         self.assertEqual((row.label, row.finding.since), ("Failing", start))
         self.assertIn("9 of 10 attempts failed", row.figure)
         self.assertIn("OSError: down", row.detail)

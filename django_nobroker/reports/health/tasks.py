@@ -40,9 +40,8 @@ def failing(facts: Facts) -> Iterator[Finding]:
         attempts = [
             each for each in facts.failures_by_task.get(one.task, ()) if each.ended_at >= one.since
         ]
-        if all(
-            facts.is_paused(one.task, queue) for queue in {each.queue for each in attempts} or {""}
-        ):
+        queues = {each.queue for each in attempts} or {""}
+        if all(facts.is_paused(one.task, queue) for queue in queues):
             continue
         figures = one.figures | {"failed_last_hour": one.failed_last_hour}
         finding = Finding(Kind.FAILING_TASK, task=one.task, since=one.since, figures=figures)
@@ -51,9 +50,8 @@ def failing(facts: Facts) -> Iterator[Finding]:
             last = max(attempts, key=lambda each: (each.state != State.DONE, each.id))
             finding.queue, finding.job = last.queue, last.job
         if attempts and not one.during.dead:
-            if not (
-                raised := [each for each in attempts if each.error_class not in (LOST, INTERRUPTED)]
-            ):
+            raised = [each for each in attempts if each.error_class not in (LOST, INTERRUPTED)]
+            if not raised:
                 continue
             if _are_polls(facts.alias, raised):
                 finding.kind = Kind.POLLING
