@@ -66,6 +66,8 @@ class IncidentTests(ProcessTestCase):
         self.client.force_login(User.objects.create(is_staff=True, is_superuser=True))
         self.record = []
         self.deleted = set()
+        # By task, the most seconds that its snoozed and interrupted runs can have taken.
+        self.untried = Counter()
 
     def test_figures_agree_with_the_record_of_the_jobs(self):
         invoices = Job.objects.filter(task=incident.invoice)
@@ -121,12 +123,15 @@ class IncidentTests(ProcessTestCase):
         self.assert_figures()
 
     def deploy(self):
-        """Stop a worker with one job snoozed and one running. Neither attempt counts."""
+        """Stop a worker with one job snoozed and one running. Only their time counts."""
+        began = time.time()
         incident.poll.using(priority=1).enqueue()
         incident.export.enqueue()
         worker = self.worker(None, "--shutdown-timeout", 0.1)
         self.wait_for_mark("exporting")
         worker.stop()
+        for one in (incident.poll, incident.export):
+            self.untried[one.module_path] = time.time() - began
         self.mark("deployed")
         Job.objects.all().run_now()
         self.work()
@@ -140,7 +145,7 @@ class IncidentTests(ProcessTestCase):
     def assert_figures(self):
         for task in {one.task for one in self.record}:
             attempts = [one for one in self.record if one.task == task]
-            self.assert_metrics(f'nobroker_task_%s_total{{task="{task}"}}', attempts)
+            self.assert_metrics(f'nobroker_task_%s_total{{task="{task}"}}', attempts, task)
             self.assert_task_page(task, attempts)
         for queue in {one.queue for one in self.record}:
             attempts = [one for one in self.record if one.queue == queue]
@@ -150,14 +155,14 @@ class IncidentTests(ProcessTestCase):
             self.assert_total_time(hour.mean_run * len(attempts), attempts)
         self.assert_commands([one for one in self.record if one.queue == "default"])
 
-    def assert_metrics(self, series, attempts):
+    def assert_metrics(self, series, attempts, task=None):
         samples, names = scrape(), ("jobs_done", "attempts_failed", "jobs_dead")
         self.assertEqual(tuple(samples[series % name] for name in names), counts(attempts))
-        self.assert_total_time(samples[series % "run_seconds"], attempts)
+        self.assert_total_time(samples[series % "run_seconds"], attempts, task)
 
-    def assert_total_time(self, seconds, attempts):
+    def assert_total_time(self, seconds, attempts, task=None):
         self.assertGreaterEqual(seconds, sum(one.least for one in attempts))
-        self.assertLessEqual(seconds, sum(one.most for one in attempts))
+        self.assertLessEqual(seconds, sum(one.most for one in attempts) + self.untried[task])
 
     def assert_task_page(self, task, attempts):
         page, (done, failed, dead) = unescape(text(self.page(task))), counts(attempts)
@@ -167,7 +172,7 @@ class IncidentTests(ProcessTestCase):
         self.assertIn(f"Retrying {now['retried']} Blocked 0 Running 0 Dead {now['dead']} ", page)
         self.assertIn(f" {done} {rate} ", text(self.get("job_tasks")))
         counted = task_stats.report("default", periods.HOUR).tasks[task].current
-        self.assert_total_time(counted.run_seconds, attempts)
+        self.assert_total_time(counted.run_seconds, attempts, task)
         successes = [one for one in attempts if one.outcome == "done"]
         for label, percentile in {"Median": 50, "95th percentile": 95, "Longest": 100}.items():
             seconds, rank = counted.run_time(percentile), ceil(done * percentile / 100) - 1
