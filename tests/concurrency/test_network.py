@@ -35,16 +35,16 @@ class StalledTests(NetworkCase):
         worker = self.worker("note", database=self.through)
         self.wait_until_said(worker, "Ctrl-C stops it")
         # Sessions that are set up: until then MySQL's driver waits for up to a minute.
-        self.wait_for(lambda: self.are_polling(2), "the claimer and maintenance to poll")
+        self.wait_for(self.is_polling, "the claimer and maintenance to poll")
         self.proxy.stall()
         # The claimer and the maintenance thread; the completer has nothing to ask.
         self.wait_for(lambda: len(self.proxy.waiting) > 1, "a worker that waits for answers")
         worker.stop()
         self.assertNotIn("Traceback", worker.said)
 
-    def are_polling(self, number):
-        """Return whether so many clients have said more than it takes to set up a session."""
-        return sum(self.proxy.said[client] > 12 for client, _ in self.proxy.pairs) >= number
+    def is_polling(self):
+        """Return whether the connection that the worker's threads share is past its setup."""
+        return any(self.proxy.said[client] > 12 for client, _ in self.proxy.pairs)
 
     def test_worker_recovers_from_a_failover_with_silent_connections(self):
         patient = self.nobroker | {"VISIBILITY_TIMEOUT": 60.0}
