@@ -14,13 +14,14 @@ from django.test import modify_settings
 from django.urls import reverse
 
 from tests.concurrency.stage import ProcessTestCase
+from tests.support import DEADLINE
 
 from .chromium import Chromium
 
 # Errors that no page of ours makes: browsers ask for an icon, and axe-core tries out styles.
 NOT_OURS = ("/favicon.ico", "/axe.min.js")
 # Milliseconds until something that is awaited is missing.
-PATIENCE = 15_000
+PATIENCE = DEADLINE * 1000
 DESK = {"width": 1280, "height": 800}
 PHONE = {"width": 360, "height": 740}
 
