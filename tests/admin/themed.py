@@ -59,7 +59,7 @@ def pages(letter):
     job, history = f"job/{letter.pk}/", f'/{letter.pk}/history/">History<'
     return [
         ("job/", f"{job}change/", "nobroker-count-dead"),
-        ("joboverview/", "No problems found", "nobroker-chart"),
+        ("joboverview/", "Open dead letters", "nobroker-chart"),
         ("job/failing/", "waiting to be retried"),
         ("job/tasks/shop.pay/", "Failure rate"),
         ("job/log/", "No activity has been"),
