@@ -6,6 +6,8 @@ stored. They lag by up to ten seconds.
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -70,14 +72,21 @@ def report(
     )
     if task is not None:
         rows = rows.filter(task=TaskTotal.id_of(task))
-    found: dict[int, TaskStats] = {}
+    # The counts by task and place. Place 0 is the period before, and the steps follow.
+    found: dict[int, dict[int, TaskCounts]] = defaultdict(lambda: defaultdict(TaskCounts))
     for pk, start, *row in rows.values_list("task", "start", *COLUMNS):
-        if pk not in found:
-            found[pk] = TaskStats([TaskCounts() for _ in range(period.steps)])
-        # The database's clock may be ahead of ours.
-        place = min((start - edges[0]) // (edges[1] - edges[0]), period.steps - 1)
-        (found[pk].before if place < 0 else found[pk].steps[place]).add(TaskCounts.from_row(*row))
-    tasks = {name: found[pk] for pk, name in names.items() if pk in found}
+        # The last step has no end here, because the database's clock may be ahead of ours.
+        place = bisect_right(edges, start, hi=period.steps)
+        places, counts = found[pk], TaskCounts.from_row(*row)
+        if place in places:
+            places[place].add(counts)
+        else:
+            places[place] = counts
+    tasks = {}
+    for pk, name in names.items():
+        if pk in found:
+            before, *steps = (found[pk][place] for place in range(period.steps + 1))
+            tasks[name] = TaskStats(steps, before)
     return TaskReport(tasks, edges, min((one.since for one in totals), default=None))
 
 
