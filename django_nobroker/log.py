@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 if TYPE_CHECKING:
-    from .worker.job_logs import RunLog
+    from .worker.claimed import ClaimedJob
 
 __all__ = ["JobFilter", "JobLogHandler"]
 
-current: ContextVar[RunLog | None] = ContextVar("nobroker_log", default=None)
+# The job whose run created this context. A thread or a coroutine may outlive that run.
+current_job: ContextVar[ClaimedJob | None] = ContextVar("nobroker_job", default=None)
 _OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
 _TASK_LOGGERS = ("django.tasks", "django_tasks")
 _handlers: WeakSet[JobLogHandler] = WeakSet()
@@ -42,7 +43,7 @@ class JobLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Add a record to the log of the running job, if there is one."""
-        if (log := current.get()) is None or log.job is None:
+        if (claimed := current_job.get()) is None or claimed.log_buffer is None:
             return
         try:
             if record.name in _TASK_LOGGERS and record.getMessage().endswith(" state=RUNNING"):
@@ -53,7 +54,7 @@ class JobLogHandler(logging.Handler):
             template = record.msg if isinstance(record.msg, str) else type(record.msg).__name__
             place = f"{record.filename}:{record.lineno}"
             message = f"{template} ({type(error).__name__} while formatting the message at {place})"
-        log.append(record.created, record.levelno, message)
+        claimed.append_to_log(record.created, record.levelno, message)
 
     def _print_if_unhandled(self, record: logging.LogRecord) -> None:
         """Python prints warnings that reach no handler. Don't let this one count as a handler."""
@@ -72,8 +73,8 @@ class JobFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Add the attributes that the record lacks, and let it pass."""
-        log = current.get()
-        for name, value in ((log.attributes() if log else None) or _OUTSIDE_JOB).items():
+        claimed = current_job.get()
+        for name, value in ((claimed.log_attributes if claimed else None) or _OUTSIDE_JOB).items():
             vars(record).setdefault(name, value)
         return True
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from ..clock import monotonic
 from ..models import Job
-from ..output.logs import about
 from ..output.texts import received_redactor
 from ..values import log_lines
 from ..values.log_lines import Line, Lines
@@ -26,44 +25,37 @@ Row = dict[str, Any]
 class RunLog:
     """The lines of one run of a job. Any thread may append to it."""
 
-    # Defaults, kept on the class because many jobs log nothing.
-    _lines: Lines | None = None
-    _checksum: int | None = None
-
     def __init__(self, job: Job, buffer: LogBuffer) -> None:
-        # None once the run has ended. A thread or a coroutine that it has started may live on.
-        self.job: Job | None = job
+        self._job = job
         self._buffer = buffer
-
-    def attributes(self) -> dict[str, object] | None:
-        """Return the job's attributes for a log record, unless the run has ended."""
-        return None if (job := self.job) is None else about(job)
+        self._leased_at = job.leased_at
+        self._checksum: int | None = None
+        # None once the run has ended. A thread or a coroutine that it has started may live on.
+        self._lines: Lines | None = Lines()
 
     def append(self, timestamp: float, level: int, message: str) -> None:
         """Add a line, unless the run has ended."""
-        if os.getpid() != self._buffer.pid:
-            # The job has forked, perhaps while another thread held the lock.
-            return
         message = log_lines.shortened(log_lines.without_colors(message))
         line = Line(round(timestamp, 3), logging.getLevelName(level), message)
         with self._buffer.lock:
-            if (job := self.job) is None:
-                return
             if self._lines is None:
-                self._lines, self._leased_at = Lines(), job.leased_at
-            if self._checksum is None and job.holds("payload_text"):
-                self._checksum = log_lines.checksum(job.payload_text)
+                return
+            if self._checksum is None and self._job.holds("payload_text"):
+                self._checksum = log_lines.checksum(self._job.payload_text)
             self._lines.append(line, level)
             self._buffer.changed.setdefault(self, monotonic())
 
     def flush(self) -> None:
         """Pass the lines so far to the buffer. Call it with the buffer's lock."""
         self._buffer.changed.pop(self, None)
-        if (job := self.job) is None or self._lines is None:
+        if self._lines is None:
             return
         # A record may hold anything, and its failure must not end the worker's thread.
         with suppress(Exception):
-            lines = self._lines.kept()
+            job, lines = self._job, self._lines.kept()
+            if not lines:
+                # The run has ended while its first line was being added.
+                return
             if job.received_texts:
                 lines = log_lines.masked(lines, received_redactor(job).hide)
             run = {"job": job.id, "fence": job.lease_fence, "attempt": job.attempts}
@@ -72,14 +64,11 @@ class RunLog:
 
     def close(self, *, keep: bool) -> None:
         """End the run, and have its lines saved if `keep` is true."""
-        if self._lines is None:
-            self.job = None
-            return
         with self._buffer.lock:
             if not keep:
                 self._lines = None
             self.flush()
-            self.job = self._lines = None
+            self._lines = None
 
 
 class LogBuffer:
@@ -88,12 +77,17 @@ class LogBuffer:
     def __init__(self) -> None:
         # Reentrant, because signal handlers and finalizers may log.
         self.lock = threading.RLock()
-        self.pid = os.getpid()
+        self._pid = os.getpid()
         # The runs that have new lines, and since when.
         self.changed: dict[RunLog, float] = {}
         self.dropped = 0
         self._rows: dict[tuple[int, int], Row] = {}
         self._size = 0
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether a job has forked this process, perhaps while another thread held the lock."""
+        return os.getpid() != self._pid
 
     def put(self, row: Row) -> None:
         """Add a log, in place of its earlier version. Call it with the lock."""

@@ -16,6 +16,7 @@ from django_nobroker.log import JobFilter, JobLogHandler
 from django_nobroker.models import AttemptLog
 from django_nobroker.reports.jobs.logs import logs_of
 from django_nobroker.testing import run_due
+from django_nobroker.worker.job_logs import RunLog
 from tests.support.logs import logger, messages, ran, store_logs
 from tests.support.statements import counted
 from tests.support.work import Quiet
@@ -61,6 +62,18 @@ class HandlerTests(Quiet, TestCase):
         logger.info("outside")
         run_due("default", handler)
         self.assertEqual((messages(first), messages(second)), ([["own"]], []))
+
+    def test_only_a_run_with_lines_creates_a_log(self):
+        with mock.patch("django_nobroker.worker.claimed.RunLog", wraps=RunLog) as create:
+            ran(lambda job: None)
+            create.assert_not_called()
+            ran(lambda job: [logger.info(text) for text in "ab"])
+            create.assert_called_once()
+
+    def test_run_that_is_interrupted_in_its_first_line_stores_no_log(self):
+        with mock.patch.object(RunLog, "append", side_effect=TimeoutError):
+            job = ran(lambda job: job.attempts > 1 or logger.info("a"))
+        self.assertEqual((job.attempts, messages(job)), (2, []))
 
     def test_formatter_and_filters_apply(self):
         self.handler.setFormatter(logging.Formatter("%(name)s: %(message)s"))

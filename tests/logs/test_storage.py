@@ -142,7 +142,7 @@ class FailureTests(Quiet, TransactionTestCase):
     def test_lines_that_arrive_during_a_save_are_saved_next(self):
         job, bench, save = Queue().enqueue("last"), Bench(echo), logs.save
         [claimed] = bench.claimer.claim()
-        claimed.log.append(0, logging.INFO, "first")
+        claimed.append_to_log(0, logging.INFO, "first")
         with mock.patch.object(logs, "save", lambda *args: (save(*args), attempt(claimed))):
             bench.maintenance.logs.finish()
         bench.maintenance.logs.finish()

@@ -22,7 +22,6 @@ from ...transitions.gates.holding import Holder
 from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from ..claimed import ClaimedJob
 from ..context import Context
-from ..job_logs import RunLog
 from .paused import PAUSED_MAX_AGE
 from .task_search import TaskSearch
 
@@ -185,7 +184,7 @@ class Leases:
             ClaimedJob(job, None if job.task else handler, options, deadline) for job in jobs
         ]
         for one in claimed:
-            one.log = RunLog(one.job, self._context.logs)
+            one.log_buffer = self._context.logs
         self._claimed_jobs.add(claimed, isolated=lane.isolated)
         if jobs:
             self._record(lane, jobs)

@@ -13,18 +13,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import ContextVar
 from typing import Any
 
 from ... import compat, sql
-from ...models import Job
+from ...log import current_job
 from ...output.logs import about
 from ...sql.statements import LOCAL, changes_session
 
 logger = logging.getLogger("django_nobroker")
 
-# asyncio.run() and sync_to_async() pass it on to the thread that sends the job's queries.
-running_job: ContextVar[Job | None] = ContextVar("nobroker_job", default=None)
 _warned_handlers: set[str] = set()
 
 
@@ -107,7 +104,9 @@ def check_at_next_use() -> None:
 
 
 def _warn_of_asyncio_run(execute: Callable[..., Any], *args: Any) -> Any:
-    if (job := running_job.get()) is not None and job.handler_name not in _warned_handlers:
+    # asyncio.run() and sync_to_async() pass the context on to the thread that sends the queries.
+    claimed = current_job.get()
+    if claimed is not None and (job := claimed.job).handler_name not in _warned_handlers:
         _warned_handlers.add(job.handler_name)
         logger.warning(
             "%s: %s queries the database under asyncio.run(), which is outside the job's "
