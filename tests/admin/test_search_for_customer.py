@@ -76,6 +76,11 @@ class CustomerTests(PageTestCase):
             call(slug, ["joann@example.com"], error=f"No tenant={slug}.")
         self.assert_finds([own], 'charge("acme")', '["ann@example.com"]', "tenant=acme")
 
+    def test_string_in_a_call_may_have_digits_and_any_letters(self):
+        for slug in ("shop1", "4u", "müller", "ökohof", "ORD-42"):
+            own, *_ = map(call, [slug, f"{slug}-eu", f"my-{slug}", f"{slug}_old"])
+            self.assert_finds([own], f'charge("{slug}")')
+
     def test_usual_mentions_of_an_object_are_found(self):
         errors = ("No user with id {}", "Key (user_id)=({}) is missing", "User object ({})")
         for pk in (120, 12):

@@ -17,6 +17,7 @@ _HEX = "[0-9a-f]"
 # Not \w: it differs between the databases, and Chinese has no spaces around a number.
 _LETTER = "[0-9a-z]"
 _ADDRESS = "[-+_0-9a-z\u00df-\u024f]"
+_AFTER_SLUG = f"(?![-._]?{_LETTER})"
 
 # What makes a number a part of something else: a decimal, a negative number or a UUID.
 _BEFORE_NUMBER = ("[0-9][.]", "^-", r"[\x00 =:,(\[]-", f"{_HEX}{{4}}-{_HEX}{{4}}-")
@@ -74,8 +75,8 @@ def unquoted(text: str) -> Term:
 
 def argument(text: str) -> Term:
     """Return the term for a string in a call. Any single word there may identify a customer."""
-    if re.fullmatch(r"[-.a-z_]+", word := text.lower()):
-        return Term(text, _before(word), _after(word))
+    if re.fullmatch(r"\w([-.\w]*\w)?", text) and any(map(str.isalpha, text)):
+        return Term(text, _before_slug(), _AFTER_SLUG)
     return unquoted(text)
 
 
@@ -99,13 +100,17 @@ def _before(word: str) -> str:
     if re.match(r"\w+=", word):
         return _not_after("[_0-9a-z]")
     if _is_address_or_slug(word):
-        return f"{_not_after(_ADDRESS)}(?<!{_LETTER}[.'].)"
+        return _before_slug()
     others = [*_BEFORE_NUMBER, *_BEFORE_LINE_NUMBER] if re.match(r"[0-9]+\b", word) else []
     if _DATE_PART.match(word):
         others.append("[0-9][-:/]")
     # In stored JSON, a character outside ASCII ends with a hexadecimal digit.
     start = rf"(?:{_not_after(_LETTER)}|(?<=\\u{_HEX}{{4}}.))"
     return start + "".join(f"(?<!{one}.)" for one in others)
+
+
+def _before_slug() -> str:
+    return f"{_not_after(_ADDRESS)}(?<!{_LETTER}[.'].)"
 
 
 def _not_after(characters: str) -> str:
@@ -117,7 +122,7 @@ def _after(word: str) -> str:
     if not word[-1].isalnum():
         return ""
     if _is_address_or_slug(word):
-        return f"(?![-._]?{_LETTER})"
+        return _AFTER_SLUG
     if _DATE_PART.fullmatch(word):
         return f"(?!{_LETTER}|[:/][0-9]){_AFTER_NUMBER}"
     # The first group of a UUID is often used as its short form.
