@@ -69,6 +69,9 @@ class SlowTests(SimpleTestCase):
         self.assertEqual(slow(minutes), 20)
         self.assertIsNone(slow(minutes + minutes[:2]))
 
+    def test_slowdown_of_just_over_a_tenth_of_a_second_is_found(self):
+        self.assertEqual(slow([[0.001] * 50, [0.115] * 50]), 1)
+
     def test_small_changes_and_single_jobs_are_no_incident(self):
         for before, after in ((1, [1.4] * 50), (0.02, [0.09] * 50), (1, [900]), (3, [1] * 50)):
             self.assertIsNone(slow([[before] * 50, after]))

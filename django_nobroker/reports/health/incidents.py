@@ -170,6 +170,7 @@ def slow_from(steps: Sequence[Step]) -> int | None:
     For example, 20 steps with run times near 1 s and then 10 near 3 s give 20. Five more runs
     of 1 s end the incident.
     """
+    # No median exceeds the longest run, so such a task can't have slowed down enough.
     if all(step.counts.longest < LEAST_SECONDS for step in steps):
         return None
     if (first := _clearest_rise(steps)) is None:

@@ -81,6 +81,7 @@ def report(
         if place in places:
             places[place].add(counts)
         else:
+            # Most steps have one row, and adding it to empty counts would copy its histogram.
             places[place] = counts
     tasks = {}
     for pk, name in names.items():
