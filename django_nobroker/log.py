@@ -9,15 +9,15 @@ import logging
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 if TYPE_CHECKING:
     from .worker.claimed import ClaimedJob
 
 __all__ = ["JobFilter", "JobLogHandler"]
 
-# The job whose run created this context. A thread or a coroutine may outlive that run.
-current_job: ContextVar[ClaimedJob | None] = ContextVar("nobroker_job", default=None)
+# A weak reference, because a thread or a callback may keep the context long after the job.
+current: ContextVar[ref[ClaimedJob] | None] = ContextVar("nobroker_job", default=None)
 _OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
 _TASK_LOGGERS = ("django.tasks", "django_tasks")
 _handlers: WeakSet[JobLogHandler] = WeakSet()
@@ -43,7 +43,7 @@ class JobLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Add a record to the log of the running job, if there is one."""
-        if (claimed := current_job.get()) is None or claimed.log_buffer is None:
+        if (claimed := running_claim()) is None:
             return
         try:
             if record.name in _TASK_LOGGERS and record.getMessage().endswith(" state=RUNNING"):
@@ -73,10 +73,16 @@ class JobFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Add the attributes that the record lacks, and let it pass."""
-        claimed = current_job.get()
-        for name, value in ((claimed.log_attributes if claimed else None) or _OUTSIDE_JOB).items():
+        claimed = running_claim()
+        for name, value in (claimed.log_attributes if claimed else _OUTSIDE_JOB).items():
             vars(record).setdefault(name, value)
         return True
+
+
+def running_claim() -> ClaimedJob | None:
+    """Return the claimed job that the caller's context belongs to, unless its run has ended."""
+    claimed = reference() if (reference := current.get()) else None
+    return None if claimed is None or claimed.log_buffer is None else claimed
 
 
 def _is_new(record: logging.LogRecord, seen: WeakSet[logging.LogRecord]) -> bool:

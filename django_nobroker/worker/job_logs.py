@@ -23,7 +23,7 @@ Row = dict[str, Any]
 
 
 class RunLog:
-    """The lines of one run of a job. Any thread may append to it."""
+    """The lines of one run of a job. Any thread of the worker's process may append to it."""
 
     def __init__(self, job: Job, buffer: LogBuffer) -> None:
         self._job = job
@@ -54,7 +54,7 @@ class RunLog:
         with suppress(Exception):
             job, lines = self._job, self._lines.kept()
             if not lines:
-                # The run has ended while its first line was being added.
+                # Its first line is still being added, or a time limit has interrupted that.
                 return
             if job.received_texts:
                 lines = log_lines.masked(lines, received_redactor(job).hide)

@@ -1,7 +1,9 @@
 """Which records JobLogHandler stores, and what JobFilter adds to them."""
 
+import gc
 import logging
 import tracemalloc
+import weakref
 from contextvars import copy_context
 from itertools import combinations, pairwise
 from unittest import mock
@@ -62,6 +64,12 @@ class HandlerTests(Quiet, TestCase):
         logger.info("outside")
         run_due("default", handler)
         self.assertEqual((messages(first), messages(second)), ([["own"]], []))
+
+    def test_context_that_outlives_a_job_does_not_keep_it_in_memory(self):
+        kept = []
+        ran(lambda job: kept.extend([copy_context(), weakref.ref(job), logger.info("a")]))
+        gc.collect()
+        self.assertIsNone(kept[1]())
 
     def test_only_a_run_with_lines_creates_a_log(self):
         with mock.patch("django_nobroker.worker.claimed.RunLog", wraps=RunLog) as create:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from ... import compat, sql
-from ...log import current_job
+from ...log import running_claim
 from ...output.logs import about
 from ...sql.statements import LOCAL, changes_session
 
@@ -105,7 +105,7 @@ def check_at_next_use() -> None:
 
 def _warn_of_asyncio_run(execute: Callable[..., Any], *args: Any) -> Any:
     # asyncio.run() and sync_to_async() pass the context on to the thread that sends the queries.
-    claimed = current_job.get()
+    claimed = running_claim()
     if claimed is not None and (job := claimed.job).handler_name not in _warned_handlers:
         _warned_handlers.add(job.handler_name)
         logger.warning(
