@@ -283,6 +283,13 @@ class PermissionTests(PageTestCase):
             with mock.patch.object(pages, "has_view_permission", return_value=False):
                 self.assertNotContains(self.client.get(URL), text)
 
+    def test_hidden_workers_are_not_counted(self):
+        add_worker()
+        self.assertEqual(self.client.get(URL).context["workers"]["online"], 1)
+        visible = WorkerProcess.objects.using("default").filter(pk="other")
+        with mock.patch.object(WorkerAdmin, "get_queryset", return_value=visible):
+            self.assertEqual(self.client.get(URL).context["workers"]["online"], 0)
+
     @override_settings(NOBROKER={"QUEUES": {"hr": {"HANDLER": "hr.private_handler"}}})
     def test_narrowed_admin_shows_nothing_of_other_jobs(self):
         bury(wrapped, "private_error", task="shop.pay", queue="hr")
