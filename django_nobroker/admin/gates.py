@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from .. import transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, Ticket
-from ..models.tickets import TASK_PREFIX
+from ..models.tickets import is_task_key, task_of_gate
 from ..reports import batches, figures, gates
 from ..reports.access import may
 from ..transitions.gates.controls import stored
@@ -65,9 +65,8 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
     if not name.isprintable() or name.partition(":")[0] not in gates.LABELS:
         raise Http404(_("There is no such key or batch."))
     name = stored(databases.current(), name)
-    is_task = name.startswith(TASK_PREFIX)
-    if is_task and name in known_gates(databases.current(), task := name.removeprefix(TASK_PREFIX)):
-        return redirect(task_controls.address(pages, task))
+    if is_task_key(name) and name in known_gates(databases.current(), task_of_gate(name)):
+        return redirect(task_controls.address(pages, task_of_gate(name)))
     if request.method == "POST":
         return _control(pages, request, name)
     gate = gates.described(databases.current(), [name])[name]

@@ -22,7 +22,7 @@ from ..clock import monotonic
 from ..conf import QueueOptions
 from ..events import report_and_count
 from ..models import Job, QueueControl, Ticket
-from ..models.tickets import TASK_PREFIX, split_marker
+from ..models.tickets import is_task_key, split_marker
 from ..sql import Lane, formats
 from ..transitions.conflicts import retry_on_conflict
 from ..transitions.gates.controls import paused_gates
@@ -72,7 +72,7 @@ class Controls(NamedTuple):
 def read_controls(alias: str) -> Controls:
     """Read all controls with one query."""
     names, has_gates = split_marker(rows := controls_query(alias).texts())
-    task_gates = [name for name in names if name.startswith(TASK_PREFIX)]
+    task_gates = [name for name in names if is_task_key(name)]
     return Controls(frozenset(names), formats.names_in(names), has_gates, rows, task_gates)
 
 

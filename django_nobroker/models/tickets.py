@@ -25,18 +25,34 @@ from .base import PinnedModel
 GATE_LENGTH = 190
 BATCH_PREFIX = "batch:"
 SLOT_PREFIXES = ("limit:", "rate:")
-# The limit that pauses or throttles a task. Its count is MAX_COUNT, which distinguishes it from a
-# project's own key with the same prefix.
+# A task's key is the limit that pauses or throttles it. Its count distinguishes it from a project's
+# own key with the same prefix. Other modules use the conditions and functions below to tell.
 TASK_PREFIX = "limit:task "
-TASK_TICKETS = Q(gate__startswith=TASK_PREFIX, slots=MAX_COUNT)
+TASK_COUNT = MAX_COUNT
+TASK_TICKETS = Q(gate__startswith=TASK_PREFIX, slots=TASK_COUNT)
 # The KeyControl rows of tasks. Every database looks up a range in the index; "!" follows " ".
-TASK_KEYS = Q(gate__gt=TASK_PREFIX, gate__lt="limit:task!", count=MAX_COUNT)
+TASK_KEYS = Q(gate__gt=TASK_PREFIX, gate__lt="limit:task!", count=TASK_COUNT)
 # Two gates of the kind "limit" that no user names. Jobs with several keys take turns at the first:
 # see `transitions.gates.slots`. The second is only in rows of 0.4, for paused queues' jobs.
 TURN_PREFIX = "turn:"
 QUEUE_PREFIX = "queue:"
 # The `reached_at` of a ticket that hasn't been in line, or that 0.3 has written.
 NOT_REACHED = EARLIEST
+
+
+def gate_of_task(task: str) -> str:
+    """Return the gate of a task's key. Use `holding.task_gate` if the name may be too long."""
+    return TASK_PREFIX + task
+
+
+def task_of_gate(gate: str) -> str:
+    """Return the task in the name of a task's key."""
+    return gate.removeprefix(TASK_PREFIX)
+
+
+def is_task_key(gate: str, count: int | None = TASK_COUNT) -> bool:
+    """Return whether a gate is a task's key. Without its count, only the name is checked."""
+    return count == TASK_COUNT and gate.startswith(TASK_PREFIX)
 
 
 def shown(gate: str) -> str:
@@ -256,7 +272,7 @@ class Ticket(PinnedModel):
     @property
     def is_for_task(self) -> bool:
         """Whether the gate is the one that pauses or throttles the job's task."""
-        return bool(self.slots == MAX_COUNT and self.gate.startswith(TASK_PREFIX))
+        return is_task_key(self.gate, self.slots)
 
     @cached_property
     def is_slot(self) -> bool:

@@ -15,7 +15,6 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from .. import sql
 from ..clock import Ahead, Now
-from ..gates import MAX_COUNT
 from ..indexes import WrittenOut
 from ..models import (
     BLOCKED_AND_DUE,
@@ -31,7 +30,14 @@ from ..models import (
 )
 from ..models.conditions import HasWaiter
 from ..models.job import job_subquery
-from ..models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TASK_PREFIX, TURN_PREFIX, shown
+from ..models.tickets import (
+    QUEUE_PREFIX,
+    SLOT_PREFIXES,
+    TURN_PREFIX,
+    is_task_key,
+    shown,
+    task_of_gate,
+)
 from . import figures
 from .figures import Moment
 
@@ -91,8 +97,7 @@ class Gate:
     @property
     def task(self) -> str | None:
         """The task that this gate pauses or throttles, if any. Only known after `described`."""
-        is_for_task = self.count == MAX_COUNT and self.name.startswith(TASK_PREFIX)
-        return self.name.removeprefix(TASK_PREFIX) if is_for_task else None
+        return task_of_gate(self.name) if is_task_key(self.name, self.count) else None
 
     @property
     def members(self) -> int:

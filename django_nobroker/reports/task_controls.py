@@ -15,7 +15,7 @@ from django.utils.translation import ngettext
 from .. import conf
 from ..clock import Now
 from ..models import BLOCKED_TIME, TaskTotal, WorkerProcess
-from ..models.tickets import TASK_PREFIX
+from ..models.tickets import gate_of_task, task_of_gate
 from ..tasks.databases import is_same_database, job_databases
 from ..transitions.gates.holding import gates_of
 from ..transitions.gates.task_controls import held_keys
@@ -69,7 +69,7 @@ def held_tasks(alias: str) -> dict[str, HeldTask]:
     keys: Any = held_keys(alias).annotate(now=Now()).order_by("gate")
     held = [
         HeldTask(
-            task=key.gate.removeprefix(TASK_PREFIX),
+            task=task_of_gate(key.gate),
             is_paused=key.is_paused(key.now),
             paused_at=key.used_at,
             paused_by=key.paused_by,
@@ -88,8 +88,8 @@ def _end_of_pause(key: Any) -> datetime | None:
 
 def hold_of(task: str, held: Mapping[str, HeldTask]) -> HeldTask | None:
     """Look up a task in `held_tasks`, which may have it under an old or a shortened name."""
-    gates = gates_of(task, [TASK_PREFIX + name for name in held])
-    return held[gates[0].removeprefix(TASK_PREFIX)] if gates else None
+    gates = gates_of(task, map(gate_of_task, held))
+    return held[task_of_gate(gates[0])] if gates else None
 
 
 def can_hold(name: str) -> bool:

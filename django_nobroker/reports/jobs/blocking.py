@@ -15,7 +15,7 @@ from django.utils.translation import gettext as _
 from ... import sql
 from ...clock import Now
 from ...models import Job, KeyControl, State, Ticket
-from ...models.tickets import QUEUE_PREFIX, TASK_PREFIX, TURN_PREFIX
+from ...models.tickets import QUEUE_PREFIX, TURN_PREFIX, gate_of_task
 from ...output.texts import JobTexts
 from ..gates import Gate
 from ..task_controls import held_tasks, hold_of
@@ -35,7 +35,7 @@ def blockers(alias: str, jobs: Sequence[Any]) -> dict[int, Blocker]:
     held = held_tasks(alias) if waiting else {}
     for job in waiting if held else ():
         if hold := hold_of(job.task, held):
-            gate = Gate(TASK_PREFIX + hold.task)
+            gate = Gate(gate_of_task(hold.task))
             if hold.is_paused or (job.pk in found and found[job.pk].gate == gate):
                 found[job.pk] = Blocker(hold.description, gate)
     return found

@@ -17,9 +17,8 @@ from django.db.models import F
 
 from ... import sql, tasks
 from ...clock import Shifted
-from ...gates import MAX_COUNT
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
-from ...models.tickets import TASK_PREFIX
+from ...models.tickets import TASK_COUNT, gate_of_task, task_of_gate
 from ..notifications import GATES, announce
 from .inbox import load_slots
 from .issuing import NOW
@@ -45,15 +44,13 @@ class _Row(NamedTuple):
 
 def task_gate(task: str) -> str:
     """Return the name of the gate that pauses or throttles a task."""
-    return gate_name(*f"{TASK_PREFIX}{task}".split(":", 1))
+    return gate_name(*gate_of_task(task).split(":", 1))
 
 
 def gates_of(task: str, gates: Iterable[str]) -> list[str]:
     """Return the gates that belong to a task, under any of its names that are imported."""
     own = {task_gate(task), task_gate(_current_name(task))}
-    return sorted(
-        gate for gate in gates if task_gate(_current_name(gate.removeprefix(TASK_PREFIX))) in own
-    )
+    return sorted(gate for gate in gates if task_gate(_current_name(task_of_gate(gate))) in own)
 
 
 def _current_name(path: str) -> str:
@@ -148,7 +145,9 @@ class Holder:
 
 
 def _ticket(gate: str, job: _Row) -> Ticket:
-    ticket = Ticket(job=job.id, gate=gate, kind=Ticket.Kind.LIMIT, queue=job.queue, slots=MAX_COUNT)
+    ticket = Ticket(
+        job=job.id, gate=gate, kind=Ticket.Kind.LIMIT, queue=job.queue, slots=TASK_COUNT
+    )
     if job.state == State.LEASED:
         ticket.state = Ticket.State.HOLDING
     elif job.gated:

@@ -17,7 +17,7 @@ from ...exceptions import NotATask, QueueError, UnknownTask
 from ...gates import MAX_COUNT
 from ...integrations import adapters
 from ...models import KEY_LENGTH, UNFINISHED, Job, KeyControl, Ticket
-from ...models.tickets import TASK_KEYS
+from ...models.tickets import TASK_COUNT, TASK_KEYS
 from ...tasks.databases import job_databases
 from ...values.arguments import whole_number
 from .controls import change_keys, end_of_pause, wake_unique
@@ -75,7 +75,7 @@ def known_gates(alias: str, task: str) -> list[str]:
 def _hold(alias: str, task: Task[..., Any] | str, by: str, **values: Any) -> None:
     name = _checked_name(alias, task)
     gates = sorted({task_gate(name), *known_gates(alias, name)})
-    values |= {"count": MAX_COUNT, "period": 0, "used_at": Now(), "paused_by": by[:KEY_LENGTH]}
+    values |= {"count": TASK_COUNT, "period": 0, "used_at": Now(), "paused_by": by[:KEY_LENGTH]}
     _change(alias, gates, **values)
 
 
