@@ -27,9 +27,9 @@ from ..sql import Lane, formats
 from ..transitions.conflicts import retry_on_conflict
 from ..transitions.gates.controls import paused_gates
 from ..transitions.gates.gatekeeper import Gatekeeper
-from ..transitions.gates.holding import Holder
 from ..transitions.gates.inbox import load_slots
 from ..transitions.gates.task_controls import held_keys
+from ..transitions.lease import lease_or_hold
 from ..transitions.settle import Outcome, apply, released
 from ..values.failures import clean
 from ..values.queue_filter import QueueFilter
@@ -157,11 +157,12 @@ class Leaser:
         self, alias: str, claim: sql.Claim, task_gates: Sequence[str], *, must_find: bool
     ) -> list[Job]:
         """Lease from one lane. With `must_find`, go on past any number of held jobs."""
+        if not (task_gates and claim.tasks):
+            return transitions.lease(alias, claim)
         while True:
-            holder = Holder(alias, task_gates) if task_gates and claim.tasks else None
-            jobs = transitions.lease(alias, claim, holder)
-            if jobs or not (must_find and holder and holder.has_held):
-                return jobs
+            claimed = lease_or_hold(alias, claim, task_gates)
+            if claimed.jobs or not (must_find and claimed.has_held):
+                return claimed.jobs
             self._admit(alias)
 
     def _admit(self, alias: str) -> None:

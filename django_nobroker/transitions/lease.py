@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -16,8 +16,9 @@ from ..clock import Ahead, Now, TimeOr, monotonic
 from ..exceptions import LeaseInTransaction
 from ..models import COUNT_LIMIT, Job, State, fence_after
 from . import expiry, on_dead, settle
-from .gates.holding import Holder
+from .gates.holding import Claimed, TaskFilter
 
+Send = Callable[[sql.Claim], list[Job]]
 # Seconds that one claim may spend on a backlog of expired jobs.
 EXPIRY_BUDGET = 10.0
 LEASE = sql.Transition(
@@ -37,19 +38,34 @@ LEASE = sql.Transition(
 )
 
 
-def lease(alias: str, claim: sql.Claim, holder: Holder | None = None) -> list[Job]:
+def lease(alias: str, claim: sql.Claim) -> list[Job]:
     """Lease up to `claim.count` due jobs of one lane, in its order, cancelling expired ones.
-
-    Pass a `holder` if any task is paused or throttled.
 
     Raises LeaseInTransaction inside an open transaction (a test's own excepted): after a rollback
     the jobs would run without a lease.
     """
+    return _lease_in_time(alias, claim, partial(_lease, alias))
+
+
+def lease_or_hold(alias: str, claim: sql.Claim, task_gates: Collection[str]) -> Claimed:
+    """Like `lease`, but hold back the jobs that have to wait at these keys of tasks."""
+    task_filter = TaskFilter(alias, task_gates)
+    results: list[Claimed] = []
+
+    def send(claim: sql.Claim) -> list[Job]:
+        results.append(task_filter.lease(claim, partial(_lease, alias)))
+        return results[-1].jobs
+
+    jobs = _lease_in_time(alias, claim, send)
+    return Claimed(jobs, any(result.has_held for result in results))
+
+
+def _lease_in_time(alias: str, claim: sql.Claim, send: Send) -> list[Job]:
     refuse_transaction(connections[alias])
     jobs: list[Job] = []
     began = monotonic()
     try:
-        for batch in _unexpired(alias, claim, holder):
+        for batch in _unexpired(alias, claim, send):
             jobs += batch
             # Return in time, because these leases aren't renewed until the caller has them.
             if monotonic() - began > (claim.seconds / 10 if jobs else EXPIRY_BUDGET):
@@ -62,11 +78,11 @@ def lease(alias: str, claim: sql.Claim, holder: Holder | None = None) -> list[Jo
     return jobs
 
 
-def _unexpired(alias: str, claim: sql.Claim, holder: Holder | None) -> Iterator[list[Job]]:
+def _unexpired(alias: str, claim: sql.Claim, send: Send) -> Iterator[list[Job]]:
     """Yield batches of leased jobs, claiming again to replace those that had expired."""
     default, was_swept = claim.policy.expires, False
     while True:
-        leased = holder.lease(claim, partial(_lease, alias)) if holder else _lease(alias, claim)
+        leased = send(claim)
         expiring = [job for job in leased if job.expires_at] if default is None else leased
         expired = [job for job in expiring if expiry.seconds_left(job, default) <= 0]
         if not expired:

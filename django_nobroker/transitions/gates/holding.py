@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
-from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
@@ -18,28 +17,22 @@ from django.db.models import F
 from ... import sql, tasks
 from ...clock import Shifted
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
-from ...models.tickets import TASK_COUNT, gate_of_task, task_of_gate
+from ...models.tickets import gate_of_task, task_of_gate
 from ..notifications import GATES, announce
 from .inbox import load_slots
-from .issuing import NOW
+from .issuing import HeldJob, task_tickets
 from .keys import gate_name
 
 # No index has the task, so one claim looks at only this many jobs from the head of its lane.
 CHUNK = 1000
 
 
-class _Row(NamedTuple):
-    id: int
-    queue: str
-    state: str
-    priority: int
-    gated: bool | None
-    available_at: datetime
-    expires_at: datetime | None
+class Claimed(NamedTuple):
+    """The result of a claim while tasks are paused or throttled."""
 
-    @property
-    def is_claimable(self) -> bool:
-        return self.state == State.READY and self.available_at < BLOCKED_TIME
+    jobs: list[Job]
+    # If so, the lane may have more due jobs even though the claim has returned none.
+    has_held: bool = False
 
 
 def task_gate(task: str) -> str:
@@ -63,7 +56,7 @@ def lacks_ticket(job: Job, gates: Iterable[str]) -> bool:
     return bool({*gates_of(job.task, gates)} - {one.gate for one in job.slot_tickets or ()})
 
 
-class Holder:
+class TaskFilter:
     """Keeps a claim from leasing the jobs that have to wait at these gates of tasks."""
 
     def __init__(self, alias: str, gates: Collection[str]) -> None:
@@ -71,21 +64,22 @@ class Holder:
         self._gates = gates
         self._connection = connections[alias]
         self._dialect = sql.dialect(self._connection)
-        # If so, the lane may have more due jobs even though the claim has returned none.
-        self.has_held = False
 
-    def lease(self, claim: sql.Claim, lease: Callable[[sql.Claim], list[Job]]) -> list[Job]:
-        """Return `lease(claim)`, after holding the jobs that it must not take."""
+    def lease(self, claim: sql.Claim, lease: Callable[[sql.Claim], list[Job]]) -> Claimed:
+        """Call `lease(claim)`, and hold the jobs that it must not take."""
+        has_held = False
         while claim.count:
             with self._dialect.read_committed(self._connection):
                 jobs = lease(claim)
-                if not (caught := self._caught(jobs)):
-                    return jobs
+                caught = self._caught(jobs)
+                if not caught:
+                    return Claimed(jobs, has_held)
                 transaction.set_rollback(True, using=self._alias)
             self._hold(claim, caught)
+            has_held = True
             # Ask only for the other jobs, or a steady stream of held ones would undo every claim.
             claim = replace(claim, count=len(jobs) - len(caught), seen=None)
-        return []
+        return Claimed([], has_held)
 
     def _caught(self, jobs: list[Job]) -> list[Job]:
         held = {task for task in {job.task for job in jobs} if gates_of(task, self._gates)}
@@ -95,7 +89,6 @@ class Holder:
 
     def _hold(self, claim: sql.Claim, caught: list[Job]) -> None:
         """Issue tickets to these jobs, to those behind them, and to those that are running."""
-        self.has_held = True
         jobs = Job.objects.using(self._alias)
         found = {job.id: job.task for job in caught}
         # Running jobs count towards a throttle.
@@ -122,38 +115,34 @@ class Holder:
             # SQLite may refuse a transaction that reads before it writes.
             dialect.update(jobs.all(), locked[:1], {"gated": F("gated")})
         # Another worker may have issued tickets before these jobs were locked.
-        if not (ids := locked and self._without_ticket(gate, locked)):
+        ids = self._without_ticket(gate, locked) if locked else []
+        if not ids:
             return 0
-        rows = map(_Row._make, dialect.read_jobs(connection, _Row._fields, ids))
-        if not (held := [row for row in rows if row.state in UNFINISHED]):
+        rows = map(HeldJob._make, dialect.read_jobs(connection, HeldJob._fields, ids))
+        held = [row for row in rows if row.state in UNFINISHED]
+        if not held:
             return 0
-        if running := [row.id for row in held if row.state == State.LEASED]:
-            dialect.update(jobs.all(), running, {"gated": True})
-        if ready := [row.id for row in held if row.is_claimable]:
-            blocked_time = Shifted("available_at", BLOCKED_OFFSET)
-            dialect.update(jobs.all(), ready, {"gated": True, "available_at": blocked_time})
-        if gated := [row.id for row in held if row.gated and row.is_claimable]:
-            # The next round frees the slots that they have at other gates.
-            sql.insert_events(dialect, connection, gated, Ticket.State.PENDING)
-        tickets = [_ticket(gate, row) for row in held]
-        # One check is enough for a line: the round finds the other jobs in it.
-        for ticket in [one for one in tickets if one.state == Ticket.State.WAITING][:1]:
-            ticket.check_at = NOW
-        sql.insert_tickets(connection, tickets)
+        self._block(held)
+        sql.insert_tickets(connection, task_tickets(gate, held))
         announce(connection, {row.queue + GATES for row in held})
         return len(held)
 
-
-def _ticket(gate: str, job: _Row) -> Ticket:
-    ticket = Ticket(
-        job=job.id, gate=gate, kind=Ticket.Kind.LIMIT, queue=job.queue, slots=TASK_COUNT
-    )
-    if job.state == State.LEASED:
-        ticket.state = Ticket.State.HOLDING
-    elif job.gated:
-        # A round decides at which of its gates the job waits.
-        ticket.state, ticket.check_at = Ticket.State.IDLE, NOW
-    else:
-        ticket.state, ticket.check_at = Ticket.State.WAITING, job.expires_at
-        ticket.rank, ticket.reached_at = -job.priority, job.available_at
-    return ticket
+    def _block(self, held: list[HeldJob]) -> None:
+        """Mark these jobs as gated, and put those that a claim could reach out of its reach."""
+        running, claimable, admitted = [], [], []
+        for job in held:
+            if job.state == State.LEASED:
+                running.append(job.id)
+            elif job.available_at < BLOCKED_TIME:
+                claimable.append(job.id)
+                if job.gated:
+                    admitted.append(job.id)
+        jobs = Job.objects.using(self._alias).all()
+        if running:
+            self._dialect.update(jobs, running, {"gated": True})
+        if claimable:
+            blocked_time = Shifted("available_at", BLOCKED_OFFSET)
+            self._dialect.update(jobs, claimable, {"gated": True, "available_at": blocked_time})
+        if admitted:
+            # The next round frees the slots that they have at other gates.
+            sql.insert_events(self._dialect, self._connection, admitted, Ticket.State.PENDING)

@@ -1,13 +1,17 @@
-"""The tickets of new jobs. Only plain reads and INSERTs, so an enqueue never waits for a lock."""
+"""The tickets of new and of held jobs.
+
+Only plain reads and INSERTs, so an enqueue never waits for a lock.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from datetime import datetime
 from functools import lru_cache
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import connections
 
@@ -25,6 +29,7 @@ from ...gates import (
     override,
 )
 from ...models import Batch, Job, State, Ticket
+from ...models.tickets import TASK_COUNT
 from ...tasks import forwarding
 from ...tasks.backends import database_of
 from ...values.arguments import seconds_of
@@ -313,6 +318,44 @@ def _warn_once(queue: str, task: str, option: str, problem: str) -> None:
         *(option, queue, task, problem, option),
         extra={"queue": queue},
     )
+
+
+class HeldJob(NamedTuple):
+    """The columns of a job that is about to get a ticket for its task's key."""
+
+    id: int
+    queue: str
+    state: str
+    priority: int
+    gated: bool | None
+    available_at: datetime
+    expires_at: datetime | None
+
+
+def task_tickets(gate: str, jobs: Sequence[HeldJob]) -> list[Ticket]:
+    """Return a ticket at the key of a paused or throttled task for each of these jobs."""
+    tickets = [_task_ticket(gate, job) for job in jobs]
+    waiting = [ticket for ticket in tickets if ticket.state == Ticket.State.WAITING]
+    if waiting:
+        # One check is enough for a line: the round finds the other jobs in it.
+        waiting[0].check_at = NOW
+    return tickets
+
+
+def _task_ticket(gate: str, job: HeldJob) -> Ticket:
+    ticket = Ticket(job=job.id, gate=gate, kind=Kind.LIMIT, queue=job.queue, slots=TASK_COUNT)
+    if job.state == State.LEASED:
+        ticket.state = Ticket.State.HOLDING
+    elif job.gated:
+        # A round decides at which of its gates the job waits.
+        ticket.state = Ticket.State.IDLE
+        ticket.check_at = NOW
+    else:
+        ticket.state = Ticket.State.WAITING
+        ticket.check_at = job.expires_at
+        ticket.rank = -job.priority
+        ticket.reached_at = job.available_at
+    return ticket
 
 
 def _member(job: int, gate: str, assume_done: bool, **values: Any) -> Ticket:

@@ -18,7 +18,7 @@ from ...integrations import telemetry
 from ...models import Job
 from ...policies import Policy
 from ...sql import Lane
-from ...transitions.gates.holding import Holder
+from ...transitions.lease import lease_or_hold
 from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from ..claimed import ClaimedJob
 from ..context import Context
@@ -174,11 +174,7 @@ class Leases:
         lane, self._sent_at = claim.lane, monotonic()
         handler = self._handlers.of_queue(lane.queue)
         options, deadline = self._context.queue_options(lane.queue), self._sent_at + claim.seconds
-        gates = self._context.paused.controls.task_gates
-        holder = Holder(self._alias, gates) if gates else None
-        jobs = transitions.lease(self._alias, claim, holder)
-        if holder and holder.has_held:
-            self._note_held(lane)
+        jobs = self._lease_or_hold(claim)
         self._is_in_backlog = len(jobs) == claim.count
         claimed = [
             ClaimedJob(job, None if job.task else handler, options, deadline) for job in jobs
@@ -189,6 +185,15 @@ class Leases:
         if jobs:
             self._record(lane, jobs)
         return jobs
+
+    def _lease_or_hold(self, claim: sql.Claim) -> list[Job]:
+        task_gates = self._context.paused.controls.task_gates
+        if not task_gates:
+            return transitions.lease(self._alias, claim)
+        claimed = lease_or_hold(self._alias, claim, task_gates)
+        if claimed.has_held:
+            self._note_held(claim.lane)
+        return claimed.jobs
 
     def _note_held(self, lane: Lane) -> None:
         """Poll again at once, with a round for the held jobs. Other queues get their turn first."""
