@@ -23,9 +23,12 @@ RELEASES = (
     "c4a53eab",
     "5dad051b",
     "70ebca65",
+    "5fad778b",
 )
 # These promise every method without an underscore. Later ones promise what their manual names.
 WITH_ALL_METHODS = RELEASES[:4]
+# The public objects that these have pickled must still load.
+WITH_PICKLES = RELEASES[RELEASES.index("70ebca65") :]
 
 
 def extract(release, directory, *paths):

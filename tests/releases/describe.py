@@ -3,6 +3,7 @@
 Each key names something that a program may rely on. Its value is a list of parameters, or null.
 The package is imported instead of parsed, so a class may move or be an alias. With `--release`,
 members are listed only if the manual names them; `--all-methods` adds the other public methods.
+`--pickles` adds the path by which a pickle names each class.
 """
 
 import argparse
@@ -35,6 +36,7 @@ MODULES = {
     ".celery": [],
     ".exceptions": None,
     ".gates": ["Limit", "Rate", "Unique"],
+    ".log": ["JobFilter", "JobLogHandler"],
     ".middleware": None,
     ".models": [
         "Attempt",
@@ -54,7 +56,19 @@ MODULES = {
     ".tasks": [],
     ".tasks.job_task": ["JobTask"],
     ".testing": None,
-    ".transitions": ["delete", "edit", "pause", "requeue", "resume"],
+    ".transitions": [
+        "delete",
+        "edit",
+        "pause",
+        "pause_key",
+        "pause_task",
+        "requeue",
+        "resize_key",
+        "resume",
+        "resume_key",
+        "resume_task",
+        "throttle_task",
+    ],
     ".urls": ["urlpatterns"],
 }
 PROTOCOLS = ("__aenter__", "__call__", "__contains__", "__enter__", "__iter__", "__len__")
@@ -96,6 +110,8 @@ def modules(documented):
                 yield f"{path}.{name}", parameters(value)
             if inspect.isclass(value):
                 yield from members(f"{path}.{name}", value, documented)
+                if "--pickles" in sys.argv:
+                    yield f"pickled as {value.__module__}:{value.__qualname__}", None
 
 
 def exported(module):

@@ -2,8 +2,11 @@
 
 import json
 import os
+import re
+import runpy
 import tempfile
 from pathlib import Path
+from pkgutil import resolve_name
 from unittest import skipUnless
 
 from django.test import SimpleTestCase, tag
@@ -11,7 +14,7 @@ from django.test import SimpleTestCase, tag
 from django_nobroker.tasks import SUPPORTED
 from tests.support.processes import ROOT, finish, spawn
 
-from . import RELEASES, WITH_ALL_METHODS, extract
+from . import RELEASES, WITH_ALL_METHODS, WITH_PICKLES, extract
 
 # Differences that break no program, each with its reason.
 ACCEPTED = {
@@ -31,6 +34,18 @@ def describe(root, *options):
     script = Path(__file__).with_name("describe.py")
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
     return json.loads(finish(spawn(script, root, *options, env=env)))
+
+
+def documented_names():
+    """Yield the dotted paths that the manual indexes, spells out or imports."""
+    index = runpy.run_path(str(ROOT / "docs" / "python_names.py"))
+    for page in index["NAMES"]:
+        yield from (path for _kind, path in index["names_of"](page))
+    for page in (ROOT / "docs").rglob("*.md"):
+        text = page.read_text()
+        yield from re.findall(r"django_nobroker(?:\.[a-zA-Z]\w*)+", text)
+        for module, names in re.findall(r"from (django_nobroker\S*) import ([\w, ]+)", text):
+            yield from (f"{module}.{name.split()[0]}" for name in names.split(","))
 
 
 def breaks(old, new):
@@ -84,6 +99,22 @@ class ReleasedApiTests(SimpleTestCase):
                 self.assertIn("before django.setup(): from django_nobroker import policy", released)
                 found = [change for change in breaks(released, current) if change not in ACCEPTED]
                 self.assertEqual(found, [], "Keep the old name or parameter as an alias.")
+
+    def test_every_documented_name_is_compared(self):
+        unguarded = set(documented_names()) - describe(ROOT, "--release").keys()
+        inherited_from_django = {"django_nobroker.tasks.job_task.JobTask.get_result"}
+        self.assertEqual(unguarded, inherited_from_django, "Add it to MODULES in describe.py.")
+
+    def test_public_classes_stay_where_pickles_look_for_them(self):
+        for release in WITH_PICKLES:
+            with tempfile.TemporaryDirectory() as directory:
+                extract(release, Path(directory), "django_nobroker", "docs")
+                released = describe(directory, "--release", "--pickles")
+            paths = [key.split()[-1] for key in released if key.startswith("pickled as ")]
+            self.assertIn("django_nobroker.gates:Limit", paths)
+            for path in paths:
+                with self.subTest(release, path=path):
+                    self.assertIsInstance(resolve_name(path), type)
 
     def test_later_releases_promise_only_documented_methods(self):
         with tempfile.TemporaryDirectory() as directory:
