@@ -1,0 +1,85 @@
+"""The stored names of keys never change.
+
+Jobs that wait during a deploy keep their names. If a new release named the same key differently, a
+unique job could run twice, and a limit could be exceeded. Names hash the values that the masks
+recognize, so before you extend the masks, make `Keys` keep using the present ones.
+"""
+
+import hashlib
+import json
+
+from django.test import SimpleTestCase
+
+from django_nobroker.transitions.gates.keys import Keys
+
+VALUE = "8b2d55e34f9a77c1d0e6"
+URL = "https://api.example.com/v1"
+# Names that are masked, and others that a later release might want to mask.
+NAMES = """
+    access_key access_token account account_number address api_key apikey app_id app_key appid
+    application_key auth auth_key author authorization basicAuth bearer bic cache_key card
+    card_number cert client_id client_secret code cookie credential csrf cvc cvv db_pass dsn
+    email hash hmac iban id jwt key licence_key license_key login nonce otp pan pass passcode
+    passphrase passwd password phone pin private_key pwd refresh salt sas secret seed session
+    session_id session_key sid sig signature sort_key ssn state subscription_key tax_id ticket
+    token totp url user user_key webhook x-api-key
+"""
+
+
+def name_of(key, payload, kind="ordered"):
+    return Keys({"task": "", "queue": "default"}).gate(kind, key, json.dumps(payload))
+
+
+def places(name):
+    """Return the names of the keys for a value called `name`, wherever it may appear."""
+    field = name.replace("-", "_")
+    values = [
+        f"{URL}?{name}={VALUE}",
+        f"{URL}?{name}=7",
+        f"{URL}?next=%2F%3F{name}%3D{VALUE}",
+        f"{name}={VALUE}",
+        f"{name}: {VALUE}",
+        {name: VALUE},
+        {"name": name, "value": VALUE},
+        [name, VALUE],
+        [f"--{name}", VALUE],
+    ]
+    # A secret is hashed if the key repeats it in a place where the masks would miss it.
+    keys = ["{value}", f"{{value}} {VALUE} 7"]
+    names = [name_of(key, {"value": value}) for value in values for key in keys]
+    return [name_of(f"{{{field}}}", {field: VALUE}), *names]
+
+
+class NameTests(SimpleTestCase):
+    def test_examples_keep_their_names(self):
+        for key, payload, expected in [
+            ("shop {shop}", {"shop": 7}, "shop 7"),
+            ("{filters}", {"filters": {"b": 1, "a": [2]}}, '{"a": [2], "b": 1}'),
+            ("{token}", {"token": VALUE}, "76e306d586c4459acc05d9e7bd13bd72"),
+            ("erp {db_pass}", {"db_pass": VALUE}, "erp 76e306d586c4459acc05d9e7bd13bd72"),
+            ("{url}", {"url": f"{URL}?appid={VALUE}"}, f"{URL}?appid={VALUE}"),
+            ("{url}", {"url": f"{URL}?app_key=1"}, "3586f72b1b407a04e3882be1872db346"),
+            (
+                "{url}",
+                {"url": f"https://ann:{VALUE}@example.com/{VALUE}"},
+                "1ba32278ce03ae7e16b97acab50c7f5b",
+            ),
+            (
+                "{url}",
+                {"url": f"https://{VALUE}@example.com/{VALUE}"},
+                "8ad9e5126c956d569f858de0471dac36",
+            ),
+            ("{url}", {"url": f"{URL}/bot12:{VALUE}/{VALUE}"}, "eeccfea245801f993f548d557831dce1"),
+            ("{header}", {"header": f"Bearer {VALUE} {VALUE}"}, "cf8ff6e4c796c29fc1091cec9a56270e"),
+            ("{text}", {"text": "a\nb"}, "ab… 6fef55872d1ccf7b29505c65d1e381b9"),
+        ]:
+            with self.subTest(key=key, payload=payload):
+                self.assertEqual(name_of(key, payload), f"ordered:{expected}")
+
+    def test_default_unique_key_keeps_its_name(self):
+        name = name_of(None, {"order": 7}, "unique")
+        self.assertEqual(name, "unique:queue default fae8d1801fa1ecc999b0317b6764ca67")
+
+    def test_values_that_may_be_secret_keep_their_names(self):
+        names = json.dumps([places(name) for name in NAMES.split()])
+        self.assertEqual(hashlib.sha256(names.encode()).hexdigest()[:16], "f6fee8cfed2f2400")
