@@ -26,7 +26,7 @@ class Snooze(HandlerOutcome):
     """Run again in `seconds`, without using up an attempt.
 
     Until then, no job starts that has the limit or rate whose key is `pause`. True pauses all the
-    job's rates. Raises QueueError for a time that is negative or past the year 9999.
+    job's rates. A negative time counts as 0. Raises QueueError for one past the year 9999.
     """
 
     # For a subclass that does not call this constructor.
@@ -34,7 +34,7 @@ class Snooze(HandlerOutcome):
     pause: bool | str = False
 
     def __init__(self, seconds: float | timedelta, *, pause: bool | str = False) -> None:
-        self.seconds = seconds_of(seconds, "Snooze", at_least=0.0)
+        self.seconds = max(0.0, seconds_of(seconds, "Snooze"))
         if not isinstance(pause, bool | str) or pause == "":
             raise QueueError(f'pause must be True or a key such as "erp", not {pause!r:.80}.')
         self.pause = pause

@@ -55,7 +55,7 @@ class DefinitionTests(SimpleTestCase):
             ("the key 'a' twice", lambda: policy(limit=[Limit(1, "a"), Limit(2, "a")])),
             ("the default key twice", lambda: policy(rate=[Rate(1), Rate(9, per=60)])),
             ("refers to 'b'", lambda: policy(rate=[Rate(1), Rate(1, key="{b}")])(lambda a: None)),
-            ("at least 0", lambda: Snooze(-1)),
+            ("finite number", lambda: Snooze(float("nan"))),
             ("pause must be", lambda: Snooze(1, pause=["erp"])),
             ("not a valid batch ID", lambda: Batch("imports")),
         ):

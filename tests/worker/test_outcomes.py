@@ -90,6 +90,12 @@ class Outcomes(Quiet):
         self.assertEqual(self.queue.stats().delayed, 1)
         self.assertEqual((stats.failed, stats.dead, Attempt.objects.count()), (0, 0, 0))
 
+    def test_snooze_until_a_past_time_is_due_at_once(self):
+        work(self.raising(Snooze(-0.3), retry_on=OSError), max_jobs=1)
+        job = fresh(self.job)
+        self.assertEqual((job.state, job.attempts, job.snoozes), ("ready", 0, 1))
+        self.assertTrue(Job.objects.due().exists())
+
     def test_snoozing_never_kills_a_job(self):
         for _ in range(5):
             bring_forward(self.job)
