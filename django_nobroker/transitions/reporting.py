@@ -6,32 +6,41 @@ A report is written at once, unless it can be left to the job's worker and one o
   row would block renewals and cancellations until the commit.
 - The write has failed because of a lock, a timeout or a READ ONLY transaction.
 - The handler's connection is busy with a statement such as COPY.
+- The handler's connection is lost or refused. An error would make the job repeat its work.
+- It comes from a library's thread, which would have to connect for each report.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 
-from django.db import Error, OperationalError, connections, transaction
+from django.db import Error, InterfaceError, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, sql
+from ..clock import monotonic
 from ..models import Job
 from .conflicts import despite_cursor
 from .moves import PROGRESS, skipping
 
 # A fraction and a note.
 Report = tuple[float, str]
+# Seconds between two connections of a library's threads, which ask whether the job is still held.
+CHECK_EVERY = 1.0
 
 
 class Deferred:
-    """Passes the reports of one attempt to its worker. Each attribute has only one writer."""
+    """Passes the reports of one attempt to its worker."""
 
-    # The handler's newest report, and the last one that the worker has written.
+    # The handler's newest report.
     newest: Report | None = None
+    # The last report that the worker has written. Only the worker sets it.
     saved: Report | None = None
+    # What a library's threads last learned of the lease, and when they may ask again.
+    is_held = True
+    next_check = 0.0
 
     def __init__(self, is_managed_thread: Callable[[], bool]) -> None:
         # Returns whether the worker cleans up the calling thread's connections.
@@ -42,23 +51,59 @@ class Deferred:
 
 def record(alias: str, job: Job, report: Report) -> bool:
     """Write a report, or leave it to the worker; return whether the job is still held."""
-    connection, deferred = connections[alias], job.deferred_progress
-    if deferred is None or connection.connection is not None or deferred.is_managed_thread():
-        return _record(connection, job, report)
+    connection = connections[alias]
+    deferred = job.deferred_progress
+    if deferred is None:
+        return _record_without_worker(connection, job, report)
+    is_library_thread = connection.connection is None and not deferred.is_managed_thread()
     # Nothing else would close the connection of a library's thread, or return it to the pool.
-    with closing(connection):
+    with closing(connection) if is_library_thread else nullcontext():
+        if deferred.pid != os.getpid():
+            return _record_without_worker(connection, job, report)
+        if is_library_thread:
+            deferred.newest = report
+            return _check_lease(alias, job)
+        return _record_despite_outage(connection, job, report)
+
+
+def _record_without_worker(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
+    if sql.dialect(connection).in_statement(connection):
+        return True
+    return despite_cursor(_write, connection, job, report)
+
+
+def _check_lease(alias: str, job: Job) -> bool:
+    """Return whether the job is still held. Ask the database at most once per CHECK_EVERY."""
+    deferred: Deferred = job.deferred_progress
+    if deferred.is_held and monotonic() >= deferred.next_check:
+        # Set first, so that other threads don't connect while this one waits for the server.
+        deferred.next_check = monotonic() + CHECK_EVERY
+        with suppress(InterfaceError, OperationalError):
+            deferred.is_held = _is_held(alias, job)
+    return deferred.is_held
+
+
+def _record_despite_outage(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
+    try:
         return _record(connection, job, report)
+    except (InterfaceError, OperationalError):
+        # A transaction has failed with its connection, so the handler can't go on.
+        if connection.in_atomic_block or (connection.connection and not connection.autocommit):
+            raise
+    # A broken connection stays open. Otherwise, the handler's next query would silently run in a
+    # new session, without the locks and settings of the old one.
+    job.deferred_progress.newest = report
+    return True
 
 
 def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
-    alias, deferred = connection.alias, job.deferred_progress
+    alias = connection.alias
+    deferred = job.deferred_progress
     if sql.dialect(connection).in_statement(connection):
         # A transaction's isolation level can't be queried now, so its report is dropped.
-        if deferred is not None and not compat.in_transaction(connection):
+        if not compat.in_transaction(connection):
             deferred.newest = report
         return True
-    if deferred is None or deferred.pid != os.getpid():
-        return despite_cursor(_write, connection, job, report)
     if not _should_defer(connection):
         supersede(job, report)
         try:
@@ -69,6 +114,10 @@ def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
             if connection.needs_rollback or not _may_work_later(connection, error):
                 raise
     deferred.newest = report
+    return _is_held(alias, job)
+
+
+def _is_held(alias: str, job: Job) -> bool:
     return Job.objects.using(alias).filter(pk=job.id, fence=job.lease_fence).exists()
 
 

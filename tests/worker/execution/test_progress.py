@@ -4,11 +4,11 @@ import copy
 import io
 import os
 import warnings
-from unittest import skipIf, skipUnless
+from unittest import mock, skipIf, skipUnless
 
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import connection, transaction
+from django.db import InterfaceError, OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import LeaseLost, Queue, policy, sql
@@ -300,9 +300,62 @@ class ThreadTests(ProgressCase):
     def test_connection_that_a_report_opens_on_another_thread_is_closed(self):
         def handler(job):
             self.assertFalse(elsewhere(self.stays_connected, job))
-            self.assertEqual(visible(job), (0.5, ""))
+            eventually(lambda: visible(job) == (0.5, ""))
 
         self.finish(handler)
+
+    def test_reports_within_an_interval_share_one_connection(self):
+        def report(job):
+            with mock.patch.object(connections["default"], "connect", wraps=connection.connect):
+                for number in range(1, 51):
+                    job.set_progress(number / 50, f"part {number}")
+                return connection.connect.call_count
+
+        with mock.patch.object(reporting, "CHECK_EVERY", 3600):
+            job = self.finish(lambda job: self.assertEqual(elsewhere(report, job), 1))
+        self.assertEqual((job.progress, job.progress_note), (1.0, "part 50"))
+
+    def test_every_later_report_raises_once_a_thread_has_seen_the_cancellation(self):
+        raised = []
+
+        def report(job):
+            with self.assertRaises(LeaseLost):
+                job.set_progress(0.5)
+            raised.append(True)
+
+        def handler(job):
+            Queue().cancel(id=job.id)
+            elsewhere(report, job)
+            elsewhere(report, job)
+
+        with mock.patch.object(reporting, "CHECK_EVERY", 3600):
+            self.finish(handler, "cancelled")
+        self.assertEqual(len(raised), 2)
+
+    def report_while_refused(self, job):
+        connection.close()
+        refusal = OperationalError("the database system is starting up")
+        with mock.patch.object(connections["default"], "get_new_connection", side_effect=refusal):
+            job.set_progress(0.5, "refused")
+
+    def test_refused_connection_of_a_library_does_not_fail_the_job(self):
+        job = self.finish(lambda job: elsewhere(self.report_while_refused, job))
+        self.assertEqual(job.progress_note, "refused")
+
+    def test_refused_connection_of_the_handler_does_not_fail_the_job(self):
+        self.assertEqual(self.finish(self.report_while_refused).progress_note, "refused")
+
+    @skipUnless(connection.vendor == "postgresql", "ends a session on the server")
+    def test_lost_connection_fails_only_the_handlers_own_query(self):
+        def handler(job):
+            [(session,)] = execute("SELECT pg_backend_pid()")
+            elsewhere(execute, f"SELECT pg_terminate_backend({session}, 60000)")
+            job.set_progress(0.25)
+            job.set_progress(0.5, "lost")
+            with self.assertRaises((InterfaceError, OperationalError)):
+                Group.objects.count()
+
+        self.assertEqual(self.finish(handler).progress_note, "lost")
 
     def test_connection_is_closed_if_the_lease_is_lost(self):
         def report(job):
