@@ -33,7 +33,16 @@ from . import (
     scheduler,
     worker,
 )
-from .app import app_with_tasks, get_app, get_task, is_bridged, is_serial, known_queues, queue_of
+from .app import (
+    app_with_tasks,
+    get_app,
+    get_task,
+    is_bridged,
+    is_serial,
+    known_queues,
+    queue_of,
+    run_system_checks,
+)
 
 logger = logging.getLogger("django_nobroker")
 
@@ -71,6 +80,9 @@ class CeleryAdapter:
             return beat.publish, Policy(retry_on=db.Error), Limits()
         hard, _ = limits.of(job)
         return execution.run, Policy(retry_on=(), timeout=hard), limits.exceptions_of(job)
+
+    def import_project(self) -> None:
+        run_system_checks()
 
     def prepare_thread(self) -> None:
         worker.init_process(get_app())

@@ -16,13 +16,16 @@ from celery.app.annotations import resolve_all
 from celery.app.defaults import _TO_OLD_KEY
 from celery.fixups.django import DjangoWorkerFixup
 from django.conf import settings
+from django.core.checks.registry import Tags, registry
 from django.core.exceptions import ImproperlyConfigured
+from django.template import engines
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 from .. import conf
 from ..exceptions import UnknownTask
 from ..values.failures import Failure
+from ..worker.project import warning_of_errors
 
 logger = logging.getLogger("django_nobroker")
 
@@ -58,19 +61,44 @@ def app_with_tasks() -> Celery:
 
 @cache
 def _import_tasks(app: Celery) -> Celery:
-    # Celery's system checks import the URLconf, and with it the tasks that are defined there.
-    if getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
-        try:
-            _ = get_resolver().url_patterns
-        except Exception as error:
-            message = "The URLconf cannot be imported, so Celery tasks in it are unknown: %s"
-            logger.warning(message, Failure.of(error).message)
+    if not os.environ.get("CELERY_SKIP_CHECKS"):
+        _import_views_and_template_tags()
     # Celery would run the system checks, one of which calls this function, and django.setup(),
     # which resets logging and the script prefix of the current request.
     with without_fixup("validate_models"):
         app.loader.import_default_modules()
     app.finalize()
     return app
+
+
+def _import_views_and_template_tags() -> None:
+    """Import most of what the system checks do, in a way that is also safe during a request."""
+    if getattr(settings, "ROOT_URLCONF", None):
+        try:
+            _ = get_resolver().url_patterns
+        except Exception as error:
+            message = "The URLconf cannot be imported, so Celery tasks in it are unknown: %s"
+            logger.warning(message, Failure.of(error).message)
+    try:
+        engines.all()
+    except Exception as error:
+        message = "A template tag library cannot be imported, so Celery tasks in it are unknown: %s"
+        logger.warning(message, Failure.of(error).message)
+
+
+@cache
+def run_system_checks() -> None:
+    """Run the system checks for what they import, and ignore their messages, as Celery does."""
+    if os.environ.get("CELERY_SKIP_CHECKS"):
+        return
+    for check in registry.get_checks():
+        name = getattr(check, "__name__", type(check).__name__)
+        # Ours would import the handlers of every queue, also those that this worker doesn't serve.
+        is_ours = check.__module__.startswith("django_nobroker.")
+        if is_ours or Tags.database in check.tags:
+            continue
+        with warning_of_errors(f"The system check {check.__module__}.{name} has failed"):
+            check(app_configs=None, databases=[])
 
 
 @contextmanager

@@ -70,6 +70,9 @@ class Adapter(Protocol):
     ) -> AbstractContextManager[Callable[[], None]]:
         """Surround the run of a supervisor; provide a function to call once workers are ready."""
 
+    def import_project(self) -> None:
+        """Import what else the framework's own worker imports before its tasks. Never raises."""
+
     def prepare_thread(self) -> None:
         """Set up the calling thread before it runs a task."""
 

@@ -1,21 +1,25 @@
 """Loads the parts of the project that a management command gets from Django's system checks.
 
-Workers skip those checks, and a module that fails to import here never stops them.
+A signal receiver in a module that the worker hasn't imported would silently miss its jobs' signals.
+A module that fails to import here never stops the worker.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.conf import settings
+from django.template import engines
 
 from .. import conf
+from ..integrations import adapters
 from ..output import logs
 from ..tasks import SUPPORTED
 from ..values.failures import Failure, first_line
@@ -27,27 +31,45 @@ if TYPE_CHECKING or SUPPORTED:
 logger = logging.getLogger("django_nobroker")
 
 
-def import_urlconf() -> None:
-    """Import the URLconf, and with it the views and the receivers that they connect."""
-    name = getattr(settings, "ROOT_URLCONF", None)
+def import_project() -> None:
+    """Import the modules in which a project may connect receivers, other than its models."""
     # Before the apps are ready, the admin's URLs would be built without their models.
-    if name and isinstance(name, str) and apps.ready:
-        _import_urlconf_once(name)
+    if not apps.ready:
+        return
+    name = getattr(settings, "ROOT_URLCONF", None)
+    if name and isinstance(name, str):
+        _import_urlconf(name)
+    _import_template_libraries()
+    for adapter in adapters.registry.values():
+        adapter.import_project()
 
 
 @cache
-def _import_urlconf_once(name: str) -> None:
-    try:
+def _import_urlconf(name: str) -> None:
+    with warning_of_errors(f"The URLconf {name} cannot be imported"):
         import_module(name)
+
+
+@cache
+def _import_template_libraries() -> None:
+    with warning_of_errors("A template tag library cannot be imported"):
+        engines.all()
+
+
+@contextmanager
+def warning_of_errors(what: str) -> Iterator[None]:
+    """Log an error in the block as a warning that starts with `what`, instead of raising it."""
+    try:
+        yield
     except (Exception, SystemExit) as error:
         if isinstance(error, SystemExit) and not error.code:
             # A stop signal has come, which the command checks for before it starts a job.
             return
         logs.enable()
         logger.warning(
-            "The URLconf %s cannot be imported: %s. Jobs will run without the signal receivers "
-            "that it connects. Run manage.py check for the traceback.",
-            name,
+            "%s: %s. Jobs will run without the signal receivers that it connects. Run manage.py "
+            "check for the traceback.",
+            what,
             first_line(Redactor(conf.current().secret_keys).hide(Failure.of(error).message)),
         )
 

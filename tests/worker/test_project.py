@@ -114,6 +114,23 @@ class ProjectTests(TransactionTestCase):
                 self.assertNotIn("hunter2", output)
                 self.assertEqual(states(*jobs), ["done", "done"])
 
+    def add_template_library(self, source):
+        (self.app / "templatetags").mkdir()
+        self.append("templatetags/__init__", "")
+        self.append("templatetags/feeds", source)
+        backend = "django.template.backends.django.DjangoTemplates"
+        self.append("settings", f"TEMPLATES = [{{'BACKEND': {backend!r}}}]\ndel ROOT_URLCONF\n")
+
+    def test_jobs_have_the_receivers_that_only_a_template_library_connects(self):
+        self.add_template_library("import site_app.urls\n")
+        self.assert_project_is_seen(PLAIN)
+
+    def test_broken_template_library_warns_and_jobs_run(self):
+        self.add_template_library("import missing_library\n")
+        jobs = self.enqueue()
+        self.assertRegex(finish(self.start("--burst")), "template tag library.*missing_library")
+        self.assertEqual(states(*jobs), ["done", "done"])
+
     def test_missing_tasks_setting_warns_only_in_a_project_with_tasks(self):
         self.append("settings", "del TASKS, ROOT_URLCONF\nINSTALLED_APPS = ['django_nobroker']\n")
         self.assertNotIn("WARNING", finish(self.start("--burst")))

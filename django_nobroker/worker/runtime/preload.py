@@ -21,7 +21,7 @@ from ...middleware import chain
 from ...output import logs
 from ..execution.handlers import Handlers
 from ..options import WorkerOptions
-from ..project import import_task_modules, import_urlconf
+from ..project import import_project, import_task_modules
 from . import system
 
 logger = logging.getLogger("django_nobroker")
@@ -35,7 +35,7 @@ def preload(options: WorkerOptions, handler: str | None) -> None:
     chain.installed()
     Handlers(handler).import_modules(options)
     import_task_modules()
-    import_urlconf()
+    import_project()
     for adapter in adapters.registry.values():
         # This loads the framework and its tasks.
         adapter.periodic()
