@@ -148,6 +148,24 @@ class FailureTests(Quiet, TransactionTestCase):
         bench.maintenance.logs.finish()
         self.assertEqual(messages(job), [["first", "last"]])
 
+    def test_finalizer_that_logs_during_the_first_line_loses_no_line(self):
+        job, bench = Queue().enqueue("last"), Bench(echo)
+        [claimed] = bench.claimer.claim()
+
+        def collect_garbage():
+            # Any allocation may start a collection. This one is made for the first line.
+            patcher.stop()
+            claimed.append_to_log(0, logging.INFO, "unclosed session")
+            return job_logs.Lines()
+
+        patcher = mock.patch.object(job_logs, "Lines", collect_garbage)
+        patcher.start()
+        self.addCleanup(patcher.stop)
+        claimed.append_to_log(0, logging.INFO, "first")
+        attempt(claimed)
+        bench.maintenance.logs.finish()
+        self.assertEqual(messages(job), [["unclosed session", "first", "last"]])
+
     @mock.patch.object(retention, "LOG_WINDOW", 1)
     def test_compact_deletes_all_orphans(self):
         for _ in range(3):
