@@ -16,22 +16,11 @@ from django.urls import NoReverseMatch
 from django.utils.translation import gettext as _
 
 from ...models import TaskTotal
-from ...reports.health import Finding, Kind
-from ...reports.jobs.states import DUE, FAILING, Status
+from ...reports.health import Finding
 from ...reports.task_controls import can_hold
 from ..pages import BaseAdmin
 from ..tasks import job_filters
-
-# The state of the jobs that a finding counts, if they aren't simply due.
-STATES = {
-    Kind.LOCKED_TOO_LONG: Status.RUNNING,
-    Kind.EXPIRED_LEASE: Status.RUNNING,
-    Kind.UNADMITTED: Status.BLOCKED,
-    Kind.PAUSED_TASK: Status.BLOCKED,
-    Kind.THROTTLED_TASK: Status.BLOCKED,
-    Kind.UNKNOWN_TASK: FAILING,
-    Kind.AWAITING_DEPLOY: FAILING,
-}
+from .kinds import DISPLAYS, Remedy, Target
 
 
 class Button(NamedTuple):
@@ -84,56 +73,55 @@ class Links:
             return ""
         is_task = one.kind.about == "task" and one.task
         filters: dict[str, Any] = job_filters(one.task) if is_task else {"queue": one.queue}
-        match one.kind:
-            case Kind.SLOWER:
+        match DISPLAYS[one.kind].target:
+            case Target.SUBJECT:
                 return self.subject(one)
-            case Kind.CRASHING | Kind.FAILING_QUEUE:
+            case Target.JOB:
                 return self.url("job", "change", one.job) if one.job else ""
-            case Kind.DEAD_LETTERS:
+            case Target.DEAD_LETTERS:
                 filters |= {} if one.figures["or_more"] else {"since": one.since}
                 return self.url("deadletter", "groups", **{"task": "", **filters})
-            case Kind.FAILING_TASK | Kind.FREQUENT_FAILURES | Kind.POLLING:
+            case Target.FAILED_JOBS:
                 return self.jobs(**filters, failed_since=one.since)
-        return self.jobs(**filters, state=STATES.get(one.kind, DUE))
+            case state:
+                return self.jobs(**filters, state=state)
 
     def remedies(self, one: Finding) -> Iterator[Button]:
         """Yield the buttons of a finding, the best first."""
         is_task = one.task and can_hold(one.task)
-        match one.kind:
-            case Kind.FAILING_TASK | Kind.CRASHING | Kind.UNKNOWN_TASK | Kind.FAILING_QUEUE if (
-                is_task
-            ):
+        match DISPLAYS[one.kind].remedy:
+            case Remedy.PAUSE | Remedy.PAUSE_TASK if is_task:
                 yield self._for_task(one, _("Pause task"), action="pause")
-            case Kind.FAILING_TASK | Kind.CRASHING | Kind.FAILING_QUEUE | Kind.FREQUENT_FAILURES:
+            case Remedy.PAUSE:
                 yield self._for_queue(one, _("Pause queue"), "pause")
-            case Kind.BACKLOG | Kind.LONG_WAIT if is_task and not one.figures["is_held"]:
+            case Remedy.THROTTLE if is_task and not one.figures["is_held"]:
                 yield self._for_task(one, _("Throttle task to 1"), action="throttle", count=1)
-            case Kind.DEAD_LETTERS:
+            case Remedy.OPEN_DEAD_LETTERS:
                 yield Button(_("Open dead letters"), self.figure(one))
-            case kind if one.job and (kind.about == "job" or kind == Kind.STALLED):
+            case Remedy.OPEN_JOB if one.job:
                 yield Button(_("Open job %s") % one.job, self.url("job", "change", one.job))
             case _:
                 yield from self._resuming(one)
 
     def _resuming(self, one: Finding) -> Iterator[Button]:
         resume = {"action": "resume"}
-        match one.kind:
-            case Kind.PAUSED_TASK:
+        match DISPLAYS[one.kind].remedy:
+            case Remedy.RESUME_TASK:
                 # A full resume would put the task's whole backlog before other jobs.
                 count = one.figures["limit"] or 1
                 yield self._for_task(
                     one, _("Resume %s at a time") % count, action="throttle", count=count
                 )
                 yield self._for_task(one, _("Resume fully"), **resume)
-            case Kind.THROTTLED_TASK:
+            case Remedy.END_THROTTLE:
                 yield self._for_task(one, _("Resume fully"), **resume)
-            case Kind.PAUSED_QUEUE:
+            case Remedy.RESUME_QUEUE:
                 yield self._for_queue(one, _("Resume"), "resume")
-            case Kind.PAUSED_KEY:
+            case Remedy.RESUME_KEY:
                 yield Button(_("Resume"), self.subject(one), "pause_key", resume)
-            case Kind.THROTTLED_KEY:
+            case Remedy.RESET_KEY:
                 yield Button(_("Reset count"), self.subject(one), "resize_key", {"action": "reset"})
-            case Kind.PAUSED_SCHEDULE:
+            case Remedy.RESUME_SCHEDULE:
                 url, fields = self.url("schedule", "changelist"), {"_selected_action": one.name}
                 yield Button(_("Resume"), url, "pause_schedule", resume | fields)
 

@@ -21,12 +21,11 @@ from ..display import cells
 from ..navigation import Bar
 from ..pages import BaseAdmin
 from . import visibility, wording
+from .kinds import DISPLAYS
 from .links import Button, Links
 
 # Up to N rows of each kind are shown, until the user asks for more.
 MOST_ROWS = 5
-# These show the last error of their job.
-WITH_ERROR = (Kind.FAILING_TASK, Kind.FAILING_QUEUE, Kind.DEAD_LETTERS)
 
 
 class Row(NamedTuple):
@@ -55,7 +54,7 @@ def context(pages: BaseAdmin, request: HttpRequest, findings: Sequence[Finding])
         for one in _in_steady_order([*same], most)
     ]
     errors = _errors(
-        pages, request, [one.job for one in shown if one.job and one.kind in WITH_ERROR]
+        pages, request, [one.job for one in shown if one.job and DISPLAYS[one.kind].shows_error]
     )
     return {
         "findings": [_row(Links(pages), request, one, errors.get(one.job, "")) for one in shown],
@@ -76,11 +75,12 @@ def _in_steady_order(findings: list[Finding], most: int) -> list[Finding]:
 
 def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
     kind, now = one.kind, datetime.now(UTC)
+    shows_error = DISPLAYS[kind].shows_error
     words, (name, caption) = wording.words(one, now), _names(one)
     figure = cells.link(links.figure(one), words.figure)
     if one.task and kind.about == "queue":
         task = cells.link(links.url("job", "task", one.task), one.task.rpartition(".")[2])
-        text = _("{figure}, last {task}") if kind in WITH_ERROR else _("{figure}, mostly {task}")
+        text = _("{figure}, last {task}") if shows_error else _("{figure}, mostly {task}")
         figure = format_html(text, figure=figure, task=task)
     if error and kind == Kind.DEAD_LETTERS and one.figures["jobs"] > 1:
         error = format_html(_("Latest: {}"), error)
@@ -95,7 +95,7 @@ def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
         name=cells.link(links.subject(one), name),
         caption=caption,
         figure=figure,
-        detail=error if error and kind in WITH_ERROR else words.detail,
+        detail=error if error and shows_error else words.detail,
         when=wording.when(one, now),
         buttons=[
             each for each in links.remedies(one) if each.url and may(request, each.permission)

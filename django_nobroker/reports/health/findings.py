@@ -19,17 +19,38 @@ class Level(StrEnum):
     NOTE = "note"
 
 
-class Kind(Enum):
-    """The kinds of findings, in the order in which they are shown. Their keys are public."""
+# Marks a warning that fails the strict check. A deploy may cause the other warnings.
+_STRICT = True
+_UNSERVED = ("no_worker", "no_http_worker")
+_NOT_MOVING = (*_UNSERVED, "stalled")
 
-    def __init__(self, key: str, level: Level, about: str) -> None:
-        self.key, self.level, self.about = key, level, about
+
+class Kind(Enum):
+    """The kinds of findings, in the order in which they are shown. Their keys are public.
+
+    A finding is left out if its subject also has one of the kinds `explained_by`, which says more.
+    """
+
+    def __init__(
+        self,
+        key: str,
+        level: Level,
+        about: str,
+        explained_by: tuple[str, ...] = (),
+        is_strict: bool = False,
+    ) -> None:
+        self.key = key
+        self.level = level
+        self.about = about
+        self.explained_by = explained_by
+        # Whether it fails the strict check.
+        self.is_urgent = is_strict or level == Level.PROBLEM
 
     ORM_CACHE = "orm_cache", Level.PROBLEM, "database"
     NO_CONNECTIONS = "no_connections", Level.PROBLEM, "worker"
     NO_HTTP_WORKER = "no_http_worker", Level.PROBLEM, "queue"
     NO_WORKER = "no_worker", Level.PROBLEM, "queue"
-    STALLED = "stalled", Level.PROBLEM, "queue"
+    STALLED = "stalled", Level.PROBLEM, "queue", _UNSERVED
     LOCKED_TOO_LONG = "locked_too_long", Level.PROBLEM, "queue"
     EXPIRED_LEASE = "expired_lease", Level.PROBLEM, "queue"
     DEAD_BLOCKER = "dead_blocker", Level.PROBLEM, "job"
@@ -43,22 +64,27 @@ class Kind(Enum):
     UNUSABLE = "unusable", Level.PROBLEM, "database"
     OTHER_ENVIRONMENT = "other_environment", Level.PROBLEM, "database"
 
-    CRASHING = "crashing", Level.WARNING, "task"
-    FAILING_TASK = "failing_task", Level.WARNING, "task"
-    UNKNOWN_TASK = "unknown_task", Level.WARNING, "task"
-    LONG_WAIT = "long_wait", Level.WARNING, "queue"
+    CRASHING = "crashing", Level.WARNING, "task", (), _STRICT
+    FAILING_TASK = "failing_task", Level.WARNING, "task", ("crashing", "unknown_task"), _STRICT
+    UNKNOWN_TASK = "unknown_task", Level.WARNING, "task", (), _STRICT
+    LONG_WAIT = "long_wait", Level.WARNING, "queue", _NOT_MOVING, _STRICT
     FEW_CONNECTIONS = "few_connections", Level.WARNING, "worker"
     AWAITING_WORKER = "awaiting_worker", Level.WARNING, "queue"
     STOPPING = "stopping", Level.WARNING, "queue"
     HUNG_DEPENDENCY = "hung_dependency", Level.WARNING, "job"
     LOCKED = "locked", Level.WARNING, "database"
-    LONG_RUN = "long_run", Level.WARNING, "job"
+    LONG_RUN = "long_run", Level.WARNING, "job", ("hung_holder", "hung_dependency")
     FAILING_QUEUE = "failing_queue", Level.WARNING, "queue"
-    FREQUENT_FAILURES = "frequent_failures", Level.WARNING, "queue"
+    FREQUENT_FAILURES = (
+        "frequent_failures",
+        Level.WARNING,
+        "queue",
+        ("failing_queue", "paused_queue"),
+    )
     AWAITING_DEPLOY = "awaiting_deploy", Level.WARNING, "task"
     AWAITING_SCHEDULE = "awaiting_schedule", Level.WARNING, "schedule"
 
-    BACKLOG = "backlog", Level.NOTE, "queue"
+    BACKLOG = "backlog", Level.NOTE, "queue", (*_NOT_MOVING, "awaiting_worker", "stopping")
     PAUSED_TASK = "paused_task", Level.NOTE, "task"
     THROTTLED_TASK = "throttled_task", Level.NOTE, "task"
     PAUSED_QUEUE = "paused_queue", Level.NOTE, "queue"
@@ -68,12 +94,6 @@ class Kind(Enum):
     DEAD_LETTERS = "dead_letters", Level.NOTE, "task"
     SLOWER = "slower", Level.NOTE, "task"
     POLLING = "polling", Level.NOTE, "task"
-
-    @property
-    def is_urgent(self) -> bool:
-        """Whether it fails the strict check. A deploy may cause the other warnings."""
-        warnings = (Kind.CRASHING, Kind.FAILING_TASK, Kind.UNKNOWN_TASK, Kind.LONG_WAIT)
-        return self.level == Level.PROBLEM or self in warnings
 
 
 @dataclass(slots=True)

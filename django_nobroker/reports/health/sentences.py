@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -16,121 +16,210 @@ from .findings import Finding, Kind, Level
 # A message names at most N queues, tasks or jobs.
 MOST_NAMED = 10
 
-MESSAGES: dict[Kind, Any] = {
-    Kind.ORM_CACHE: _(
-        "An ORM cache is caching queries on the job tables, so periodic jobs may not run and "
-        "results may be stale. Exclude the app 'nobroker' from that cache."
+
+class Sentence:
+    """The message of a kind, and the details that follow each name in it."""
+
+    def __init__(self, text: Any, *details: Callable[[Finding], str]) -> None:
+        self.text = text
+        self.details = details
+
+
+def _failures(finding: Finding) -> str:
+    return _("%(failed)d of %(attempts)d attempts") % finding.figures
+
+
+def _run_times(finding: Finding) -> str:
+    now = duration(finding.figures["seconds"])
+    was = duration(finding.figures["seconds_before"])
+    return _("%(now)s, was %(was)s") % {"now": now, "was": was}
+
+
+def _count(finding: Finding) -> str:
+    jobs = finding.figures.get("jobs")
+    return ngettext("%s job", "%s jobs", jobs) % job_count(finding) if jobs else ""
+
+
+def _main_task(finding: Finding) -> str:
+    return _("mostly %s") % finding.task if finding.task else ""
+
+
+def _example(finding: Finding) -> str:
+    return _("job %s") % finding.job if finding.job else ""
+
+
+SENTENCES = {
+    Kind.ORM_CACHE: Sentence(
+        _(
+            "An ORM cache is caching queries on the job tables, so periodic jobs may not run and "
+            "results may be stale. Exclude the app 'nobroker' from that cache."
+        )
     ),
-    Kind.NO_CONNECTIONS: _(
-        "Jobs on %(names)s get no database connection. Allow more connections, or lower "
-        "--concurrency or --processes."
+    Kind.NO_CONNECTIONS: Sentence(
+        _(
+            "Jobs on %(names)s get no database connection. Allow more connections, or lower "
+            "--concurrency or --processes."
+        )
     ),
-    Kind.NO_HTTP_WORKER: _("No HTTP worker serves %(names)s, where jobs are due. Start one."),
-    Kind.NO_WORKER: _(
-        "No worker serves %(names)s, where jobs are due. Start one with manage.py nobroker_work."
+    Kind.NO_HTTP_WORKER: Sentence(
+        _("No HTTP worker serves %(names)s, where jobs are due. Start one.")
     ),
-    Kind.STALLED: _(
-        "Jobs are due in %(names)s, but none has started, progressed or finished within MAX_WAIT."
-        " To see why, open the job in the admin or run %(show)s with its ID."
+    Kind.NO_WORKER: Sentence(
+        _("No worker serves %(names)s, where jobs are due. Start one with manage.py nobroker_work.")
     ),
-    Kind.LOCKED_TOO_LONG: _(
-        "SQLite's write lock has been held for longer than MAX_WAIT while jobs in %(names)s are "
-        "running. If an atomic job hangs, restart its worker and give the job a time limit."
+    Kind.STALLED: Sentence(
+        _(
+            "Jobs are due in %(names)s, but none has started, progressed or finished within "
+            "MAX_WAIT. To see why, open the job in the admin or run %(show)s with its ID."
+        ),
+        _example,
     ),
-    Kind.EXPIRED_LEASE: _(
-        "Jobs in %(names)s have expired leases that have not been recovered. Start a worker, or "
-        "run manage.py nobroker recover."
+    Kind.LOCKED_TOO_LONG: Sentence(
+        _(
+            "SQLite's write lock has been held for longer than MAX_WAIT while jobs in %(names)s "
+            "are running. If an atomic job hangs, restart its worker and give the job a time "
+            "limit."
+        )
     ),
-    Kind.DEAD_BLOCKER: ngettext_lazy(
-        "%(count)s blocked job is waiting for %(names)s, which died. Retry or skip each dead job.",
-        "%(count)s blocked jobs are waiting for %(names)s, which died. Retry or skip each dead "
-        "job.",
-        "jobs",
+    Kind.EXPIRED_LEASE: Sentence(
+        _(
+            "Jobs in %(names)s have expired leases that have not been recovered. Start a worker, "
+            "or run manage.py nobroker recover."
+        )
     ),
-    Kind.HUNG_HOLDER: _(
-        "Other jobs are waiting for %(names)s, which made no progress within MAX_WAIT. Cancel a "
-        "job that hangs, and give it a time limit. Let a long job report progress, or raise "
-        "MAX_WAIT."
+    Kind.DEAD_BLOCKER: Sentence(
+        ngettext_lazy(
+            "%(count)s blocked job is waiting for %(names)s, which died. Retry or skip each dead "
+            "job.",
+            "%(count)s blocked jobs are waiting for %(names)s, which died. Retry or skip each dead "
+            "job.",
+            "jobs",
+        )
     ),
-    Kind.UNADMITTED: _(
-        "No worker is unblocking jobs in %(names)s. Start an up-to-date worker with manage.py "
-        "nobroker_work."
+    Kind.HUNG_HOLDER: Sentence(
+        _(
+            "Other jobs are waiting for %(names)s, which made no progress within MAX_WAIT. "
+            "Cancel a job that hangs, and give it a time limit. Let a long job report progress, "
+            "or raise MAX_WAIT."
+        )
     ),
-    Kind.LATE: _(
-        "Periodic jobs are late: %(names)s. Start a worker, or check the logs of running workers."
+    Kind.UNADMITTED: Sentence(
+        _(
+            "No worker is unblocking jobs in %(names)s. Start an up-to-date worker with manage.py "
+            "nobroker_work."
+        )
     ),
-    Kind.SKIPPING: _(
-        "Periodic jobs keep being skipped because their last job is unfinished: %(names)s. "
-        "Inspect that job, or cancel it."
+    Kind.LATE: Sentence(
+        _(
+            "Periodic jobs are late: %(names)s. Start a worker, or check the logs of running "
+            "workers."
+        )
     ),
-    Kind.PERIODIC_CONFLICT: _(
-        "Workers have different PERIODIC settings, and only the newest applies. Give all workers "
-        "of this database the same PERIODIC."
+    Kind.SKIPPING: Sentence(
+        _(
+            "Periodic jobs keep being skipped because their last job is unfinished: %(names)s. "
+            "Inspect that job, or cancel it."
+        )
     ),
-    Kind.UNSCHEDULED: _(
-        "Periodic jobs are not scheduled yet: %(names)s. Start a worker for this database."
+    Kind.PERIODIC_CONFLICT: Sentence(
+        _(
+            "Workers have different PERIODIC settings, and only the newest applies. Give all "
+            "workers of this database the same PERIODIC."
+        )
     ),
-    Kind.FEW_CONNECTIONS: _(
-        "The database has refused connections to %(names)s. Allow more connections, or lower "
-        "--concurrency or --processes."
+    Kind.UNSCHEDULED: Sentence(
+        _("Periodic jobs are not scheduled yet: %(names)s. Start a worker for this database.")
     ),
-    Kind.AWAITING_WORKER: _(
-        "No worker serves %(names)s, where jobs are due. This becomes a problem after WORKER_GRACE."
+    Kind.FEW_CONNECTIONS: Sentence(
+        _(
+            "The database has refused connections to %(names)s. Allow more connections, or lower "
+            "--concurrency or --processes."
+        )
     ),
-    Kind.STOPPING: _(
-        "Every worker of %(names)s is stopping, so due jobs wait until another one starts."
+    Kind.AWAITING_WORKER: Sentence(
+        _(
+            "No worker serves %(names)s, where jobs are due. This becomes a problem after "
+            "WORKER_GRACE."
+        )
     ),
-    Kind.LOCKED: _(
-        "A long transaction holds SQLite's write lock, so no worker can start another job."
+    Kind.STOPPING: Sentence(
+        _("Every worker of %(names)s is stopping, so due jobs wait until another one starts.")
     ),
-    Kind.LONG_RUN: _(
-        "Running for longer than MAX_WAIT without progress: %(names)s. Terminate a job that "
-        "hangs. Give a long job a time limit, or let it report progress."
+    Kind.LOCKED: Sentence(
+        _("A long transaction holds SQLite's write lock, so no worker can start another job.")
     ),
-    Kind.FAILING_QUEUE: _(
-        "The latest jobs in %(names)s have failed. To see the error, open the job in the admin or"
-        " run %(show)s with its ID."
+    Kind.LONG_RUN: Sentence(
+        _(
+            "Running for longer than MAX_WAIT without progress: %(names)s. Terminate a job that "
+            "hangs. Give a long job a time limit, or let it report progress."
+        )
     ),
-    Kind.CRASHING: _(
-        "Workers keep dying while they run %(names)s. Check whether they run out of memory, and "
-        "pause the task or cancel the job."
+    Kind.FAILING_QUEUE: Sentence(
+        _(
+            "The latest jobs in %(names)s have failed. To see the error, open the job in the "
+            "admin or run %(show)s with its ID."
+        ),
+        _example,
     ),
-    Kind.FAILING_TASK: _(
-        "Failing: %(names)s. To see the error, run %(show)s with the job's ID. To stop a task, "
-        "run manage.py nobroker pause --task with its name. For a handler, pause its queue."
+    Kind.CRASHING: Sentence(
+        _(
+            "Workers keep dying while they run %(names)s. Check whether they run out of memory, "
+            "and pause the task or cancel the job."
+        ),
+        _example,
     ),
-    Kind.UNKNOWN_TASK: _(
-        "Workers can't import %(names)s. Deploy the code, or cancel the jobs. They die after "
-        "UNKNOWN_GRACE."
+    Kind.FAILING_TASK: Sentence(
+        _(
+            "Failing: %(names)s. To see the error, run %(show)s with the job's ID. To stop a task, "
+            "run manage.py nobroker pause --task with its name. For a handler, pause its queue."
+        ),
+        _failures,
+        _example,
     ),
-    Kind.LONG_WAIT: _(
-        "Jobs have waited for longer than MAX_WAIT in %(names)s. Add workers, or slow a task with"
-        " manage.py nobroker throttle."
+    Kind.UNKNOWN_TASK: Sentence(
+        _(
+            "Workers can't import %(names)s. Deploy the code, or cancel the jobs. They die after "
+            "UNKNOWN_GRACE."
+        ),
+        _count,
     ),
-    Kind.FREQUENT_FAILURES: _("Many attempts fail in %(names)s. See their errors in the admin."),
-    Kind.AWAITING_DEPLOY: _("Workers can't import %(names)s. This is normal during a deploy."),
-    Kind.BACKLOG: _("Backlog in %(names)s."),
-    Kind.PAUSED_TASK: _("Paused tasks: %(names)s."),
-    Kind.THROTTLED_TASK: _("Throttled tasks: %(names)s."),
-    Kind.PAUSED_QUEUE: _("Paused queues: %(names)s."),
-    Kind.PAUSED_KEY: _("Paused keys: %(names)s."),
-    Kind.THROTTLED_KEY: _("Keys with a lowered count: %(names)s."),
-    Kind.PAUSED_SCHEDULE: _("Paused periodic jobs: %(names)s."),
-    Kind.DEAD_LETTERS: _(
-        "Dead letters of the last week: %(names)s. List them with manage.py nobroker dlq."
+    Kind.LONG_WAIT: Sentence(
+        _(
+            "Jobs have waited for longer than MAX_WAIT in %(names)s. Add workers, or slow a task "
+            "with manage.py nobroker throttle."
+        ),
+        _count,
+        _main_task,
     ),
-    Kind.SLOWER: _("Slower than before: %(names)s."),
-    Kind.POLLING: _("Polling with Retry: %(names)s."),
+    Kind.FREQUENT_FAILURES: Sentence(
+        _("Many attempts fail in %(names)s. See their errors in the admin."), _failures
+    ),
+    Kind.AWAITING_DEPLOY: Sentence(
+        _("Workers can't import %(names)s. This is normal during a deploy.")
+    ),
+    Kind.BACKLOG: Sentence(_("Backlog in %(names)s."), _count, _main_task),
+    Kind.PAUSED_TASK: Sentence(_("Paused tasks: %(names)s."), _count),
+    Kind.THROTTLED_TASK: Sentence(_("Throttled tasks: %(names)s."), _count),
+    Kind.PAUSED_QUEUE: Sentence(_("Paused queues: %(names)s."), _count),
+    Kind.PAUSED_KEY: Sentence(_("Paused keys: %(names)s."), _count),
+    Kind.THROTTLED_KEY: Sentence(_("Keys with a lowered count: %(names)s."), _count),
+    Kind.PAUSED_SCHEDULE: Sentence(_("Paused periodic jobs: %(names)s.")),
+    Kind.DEAD_LETTERS: Sentence(
+        _("Dead letters of the last week: %(names)s. List them with manage.py nobroker dlq."),
+        _count,
+    ),
+    Kind.SLOWER: Sentence(_("Slower than before: %(names)s."), _run_times),
+    Kind.POLLING: Sentence(_("Polling with Retry: %(names)s.")),
 }
-MESSAGES[Kind.HUNG_DEPENDENCY] = MESSAGES[Kind.HUNG_HOLDER]
-MESSAGES[Kind.AWAITING_SCHEDULE] = MESSAGES[Kind.UNSCHEDULED]
+SENTENCES[Kind.HUNG_DEPENDENCY] = SENTENCES[Kind.HUNG_HOLDER]
+SENTENCES[Kind.AWAITING_SCHEDULE] = SENTENCES[Kind.UNSCHEDULED]
 
 
 def messages(findings: Iterable[Finding], level: Level, alias: str) -> list[str]:
     """Return the messages of one level, for findings that are sorted by kind."""
     found = []
     for kind, same in groupby(findings, lambda one: one.kind):
-        if kind.level == level and kind in MESSAGES:
+        if kind.level == level and kind in SENTENCES:
             found.append(_message([*same], alias))
         elif kind.level == level:
             found += [one.figures["error"] for one in same]
@@ -151,7 +240,7 @@ def _message(same: Sequence[Finding], alias: str) -> str:
     first = same[0]
     # The same ID is another job in the main database.
     option = "" if alias == sql.database() else f" --database {alias}"
-    text: str = MESSAGES[first.kind] % {
+    text: str = SENTENCES[first.kind].text % {
         "names": _listed([*map(_name, same)]),
         "show": f"manage.py nobroker show{option}",
         "jobs": first.figures.get("jobs", 0),
@@ -167,25 +256,8 @@ def _name(one: Finding) -> str:
         return _("job %(id)s in %(queue)s") % {"id": one.job, "queue": one.queue}
     if one.kind.about == "job":
         return _("job %s") % one.job
-    details = ", ".join(_details(one))
+    details = ", ".join(filter(None, (detail(one) for detail in SENTENCES[one.kind].details)))
     return f"{one.subject} ({details})" if details else one.subject
-
-
-def _details(one: Finding) -> Iterator[str]:
-    kind, figures = one.kind, one.figures
-    if kind in (Kind.FAILING_TASK, Kind.FREQUENT_FAILURES):
-        yield _("%(failed)d of %(attempts)d attempts") % figures
-    if kind == Kind.SLOWER:
-        times = {"now": duration(figures["seconds"]), "was": duration(figures["seconds_before"])}
-        yield _("%(now)s, was %(was)s") % times
-    if figures.get("jobs") and (
-        kind.level == Level.NOTE or kind in (Kind.LONG_WAIT, Kind.UNKNOWN_TASK)
-    ):
-        yield ngettext("%s job", "%s jobs", figures["jobs"]) % job_count(one)
-    if one.task and kind in (Kind.BACKLOG, Kind.LONG_WAIT):
-        yield _("mostly %s") % one.task
-    if one.job and kind in (Kind.STALLED, Kind.FAILING_QUEUE, Kind.FAILING_TASK, Kind.CRASHING):
-        yield _("job %s") % one.job
 
 
 def _listed(names: Collection[str]) -> str:

@@ -50,16 +50,6 @@ CHECKS: dict[Callable[[Facts], Iterable[Finding]], Depth] = {
     pauses.of_keys: Depth.FULL,
     pauses.of_schedules: Depth.FULL,
 }
-_NOT_MOVING = (Kind.NO_WORKER, Kind.NO_HTTP_WORKER, Kind.STALLED)
-# A finding is left out if its subject also has one of these, which says more.
-EXPLAINED_BY = {
-    Kind.STALLED: (Kind.NO_WORKER, Kind.NO_HTTP_WORKER),
-    Kind.LONG_RUN: (Kind.HUNG_HOLDER, Kind.HUNG_DEPENDENCY),
-    Kind.LONG_WAIT: _NOT_MOVING,
-    Kind.BACKLOG: (*_NOT_MOVING, Kind.AWAITING_WORKER, Kind.STOPPING),
-    Kind.FAILING_TASK: (Kind.CRASHING, Kind.UNKNOWN_TASK),
-    Kind.FREQUENT_FAILURES: (Kind.FAILING_QUEUE, Kind.PAUSED_QUEUE),
-}
 
 
 @dataclass(slots=True)
@@ -205,12 +195,12 @@ def _distinct(found: list[Finding]) -> list[Finding]:
     """Return the findings that no other one explains, the most serious first."""
     if cause := [one for one in found if one.kind == Kind.OTHER_ENVIRONMENT]:
         return cause
-    known = {(one.kind, one.subject) for one in found}
+    known = {(one.kind.key, one.subject) for one in found}
     places = {kind: place for place, kind in enumerate(Kind)}
     return [
         one
         for one in sorted(found, key=lambda one: places[one.kind])
-        if not any((kind, one.subject) in known for kind in EXPLAINED_BY.get(one.kind, ()))
+        if not any((key, one.subject) in known for key in one.kind.explained_by)
     ]
 
 
