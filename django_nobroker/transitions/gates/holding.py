@@ -12,11 +12,20 @@ from functools import partial
 from typing import NamedTuple
 
 from django.db import connections, transaction
-from django.db.models import F
+from django.db.models import F, Q
 
 from ... import sql, tasks
 from ...clock import Shifted
-from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
+from ...models import (
+    BLOCKED_AND_DUE,
+    BLOCKED_OFFSET,
+    BLOCKED_TIME,
+    UNFINISHED,
+    Job,
+    JobQuerySet,
+    State,
+    Ticket,
+)
 from ...models.tickets import gate_of_task, task_of_gate
 from ..notifications import GATES, announce
 from .inbox import load_slots
@@ -97,12 +106,27 @@ class TaskFilter:
         with self._dialect.following_indexes(self._connection):
             found.update(running.order_by("lease_expires_at").values_list("pk", "task")[:CHUNK])
             found.update(due.values_list("pk", "task")[:CHUNK])
+            limited = [job for job in caught if job.slot_tickets]
+            if limited:
+                blocked = self._blocked_behind(claim.lane, limited[0])
+                found.update(blocked.values_list("pk", "task")[:CHUNK])
         for task in {*found.values()}:
             ids = [pk for pk, name in found.items() if name == task]
             for gate in gates_of(task, self._gates):
                 if missing := self._without_ticket(gate, ids):
                     issue = partial(self._issue, gate)
                     self._dialect.change_locked(jobs.all(), missing, issue, skip_locked=True)
+
+    def _blocked_behind(self, lane: sql.Lane, job: Job) -> JobQuerySet:
+        """Return the blocked jobs that became due after a job with limits or rates of its own.
+
+        They probably wait at the same keys, where claims would reach them only one by one.
+        """
+        first_slot = next(iter(job.slot_tickets or ()))
+        due_at = first_slot.blocked_since(job.available_at) or job.available_at
+        place = due_at + BLOCKED_OFFSET
+        blocked = lane.jobs(self._alias).filter(BLOCKED_AND_DUE, available_at__gte=place)
+        return blocked.filter(Q(available_at__gt=place) | Q(id__gt=job.id))
 
     def _without_ticket(self, gate: str, ids: list[int]) -> list[int]:
         tickets = sql.read_tickets(self._dialect, self._connection, ids, kinds=[Ticket.Kind.LIMIT])

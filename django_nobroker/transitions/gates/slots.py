@@ -97,10 +97,21 @@ class Slots:
                     self.changes.touch(ticket)
         elif has_all or not is_due or not entry.is_blocked:
             self.release(entry)
+        elif _was_held_after_admission(entry):
+            self._return_to_lines(entry)
         else:
             for ticket in slots:
                 if ticket.state == HOLDING:
                     self._correct_kept(entry, ticket)
+
+    def _return_to_lines(self, entry: Entry) -> None:
+        """Free the unused slots of a held job, and keep its place in the line of each."""
+        self.withdraw(entry)
+        reached_at = max(entry.due_at, entry.created_at)
+        for ticket in entry.slots:
+            if not ticket.is_for_task:
+                # Otherwise, it would join this line at the back when it gets its turn.
+                self.changes.update(ticket, reached_at=reached_at)
 
     def _correct_kept(self, entry: Entry, ticket: Ticket) -> None:
         """Free a slot that a blocked job holds, unless it may keep it."""
@@ -153,7 +164,7 @@ class Slots:
 
     def withdraw(self, entry: Entry) -> None:
         """Block a job that hasn't used its slots, free them, and remember its place."""
-        due = entry.slots[0].blocked_since(entry.available_at) or entry.due_at
+        due = entry.slots[0].blocked_since(entry.due_at) or entry.due_at
         place = entry.place_in_queue
         self.release(entry, is_unused=True)
         for ticket in entry.slots:
@@ -269,6 +280,15 @@ class Slots:
         is_known = ticket.started_by is not None and ticket.started_by >= leased_at
         start: datetime = ticket.started_by if is_known else leased_at + START_DELAY
         return start
+
+
+def _was_held_after_admission(entry: Entry) -> bool:
+    """Return whether a blocked job has all its slots, except at the key of a task that holds it."""
+    # An attempt would have given the job another due time than the one it was admitted with.
+    if entry.slots[0].blocked_since(entry.due_at) is None:
+        return False
+    missing = [ticket for ticket in entry.slots if ticket.state != HOLDING]
+    return all(ticket.is_for_task and ticket.state == IDLE for ticket in missing)
 
 
 def _ends_attempt(event: Ticket) -> bool:
