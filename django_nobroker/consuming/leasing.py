@@ -161,7 +161,7 @@ class Leaser:
             return transitions.lease(alias, claim)
         while True:
             claimed = lease_or_hold(alias, claim, task_gates)
-            if claimed.jobs or not (must_find and claimed.has_held):
+            if claimed.jobs or not (must_find and claimed.held):
                 return claimed.jobs
             self._admit(alias)
 

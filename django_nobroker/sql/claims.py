@@ -95,6 +95,8 @@ class Claim:
     until: Watermark | None = None
     # Leaves out the jobs with a lower id. Unlike a mark, this is exact on SQLite too.
     min_id: int | None = None
+    # Leaves out the jobs of these tasks. No index has the task, so bound the search with `until`.
+    without: Sequence[str] = ()
     # The number of free slots, or None for no limit. Further jobs are prefetched, but only up to
     # the first on its last attempt: a crash would kill that job although it never started.
     free: int | None = None

@@ -57,7 +57,7 @@ def lease_or_hold(alias: str, claim: sql.Claim, task_gates: Collection[str]) -> 
         return results[-1].jobs
 
     jobs = _lease_in_time(alias, claim, send)
-    return Claimed(jobs, any(result.has_held for result in results))
+    return Claimed(jobs, frozenset(task for result in results for task in result.held))
 
 
 def _lease_in_time(alias: str, claim: sql.Claim, send: Send) -> list[Job]:

@@ -40,8 +40,8 @@ class Claimed(NamedTuple):
     """The result of a claim while tasks are paused or throttled."""
 
     jobs: list[Job]
-    # If so, the lane may have more due jobs even though the claim has returned none.
-    has_held: bool = False
+    # The tasks whose jobs it has held. If any, the lane may have more due jobs than it returned.
+    held: frozenset[str] = frozenset()
 
 
 def task_gate(task: str) -> str:
@@ -76,19 +76,19 @@ class TaskFilter:
 
     def lease(self, claim: sql.Claim, lease: Callable[[sql.Claim], list[Job]]) -> Claimed:
         """Call `lease(claim)`, and hold the jobs that it must not take."""
-        has_held = False
+        held: frozenset[str] = frozenset()
         while claim.count:
             with self._dialect.read_committed(self._connection):
                 jobs = lease(claim)
                 caught = self._caught(jobs)
                 if not caught:
-                    return Claimed(jobs, has_held)
+                    return Claimed(jobs, held)
                 transaction.set_rollback(True, using=self._alias)
             self._hold(claim, caught)
-            has_held = True
+            held |= {job.task for job in caught}
             # Ask only for the other jobs, or a steady stream of held ones would undo every claim.
             claim = replace(claim, count=len(jobs) - len(caught), seen=None)
-        return Claimed([], has_held)
+        return Claimed([], held)
 
     def _caught(self, jobs: list[Job]) -> list[Job]:
         held = {task for task in {job.task for job in jobs} if gates_of(task, self._gates)}

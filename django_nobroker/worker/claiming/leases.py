@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import NoReturn
 
 from django.db import connections
 
@@ -18,6 +19,7 @@ from ...integrations import telemetry
 from ...models import Job
 from ...policies import Policy
 from ...sql import Lane
+from ...transitions.gates.holding import Claimed
 from ...transitions.lease import lease_or_hold
 from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from ..claimed import ClaimedJob
@@ -34,12 +36,22 @@ ORPHAN_CHECKS = 60
 ORPHANS_EVERY = 1.0
 # The policy of a queue without a handler.
 NO_POLICY = Policy()
+# After holding jobs, a poll searches the lane for other tasks in up to 10 windows of 5,000 jobs.
+LOOK_AHEAD_WINDOW = 5000
+LOOK_AHEAD_WINDOWS = 10
 
 
 class NeedsFreeSlot(Exception):
     """The next job is never prefetched: it is in an isolated lane, or on its last attempt.
 
     A crash while it waits for its last attempt would make it a dead letter that never ran.
+    """
+
+
+class HasHeldJobs(Exception):
+    """A claim has held jobs of a paused or throttled task, and their lane needs another poll.
+
+    The round of that poll may admit a throttled job, or one that waited for a held job's keys.
     """
 
 
@@ -55,8 +67,11 @@ class Leases:
         self._search = TaskSearch(context.alias)
         # Whether this poll has not searched a lane for tasks to its end.
         self.has_more_to_search = False
-        # Whether the last claim held back jobs of a paused or throttled task.
-        self._has_held = False
+        # The lanes that have ended a poll with HasHeldJobs since one last ran to its end.
+        self._polled_again: set[Lane] = set()
+        self._has_ended_early = False
+        # Up to where the backlog in a lane was found to have only jobs that will be held.
+        self._searched: dict[Lane, sql.Watermark] = {}
         # Whether the last claim got as many jobs as it asked for, and when it was sent.
         self._is_in_backlog = False
         self._sent_at = 0.0
@@ -67,21 +82,27 @@ class Leases:
     def begin_poll(self) -> None:
         """Prepare for the claims of one poll."""
         self.has_more_to_search = False
+        if not self._has_ended_early:
+            self._polled_again.clear()
+        self._has_ended_early = False
         self._release_orphans()
 
     def take(self, lane: Lane, count: int) -> list[Job]:
         """Lease up to `count` jobs of a lane into the claimed jobs.
 
-        Raises NeedsFreeSlot if the first job may not be prefetched.
+        Raises NeedsFreeSlot if the first job may not be prefetched, and HasHeldJobs if later lanes
+        have to wait for the next poll.
         """
         if self._waits_for_turn(lane):
             # The claimer is woken when the other job is settled.
             return []
         if is_stuck := self._lanes.was_unclaimable(lane):
             self._search.expect_payloads(lane)
-        self._has_held = False
-        jobs = self._lease(lane, count)
-        if not jobs and (self._has_held or self._search.is_unfinished(lane)):
+        jobs, held = self._lease(lane, count)
+        if held:
+            return self._take_after_holding(lane, count, Claimed(jobs, held))
+        self._searched.pop(lane, None)
+        if not jobs and self._search.is_unfinished(lane):
             self.has_more_to_search = True
         elif not jobs:
             self._lanes.mark_unclaimable(lane)
@@ -89,6 +110,61 @@ class Leases:
             if is_stuck or self._context.options.stops_when_idle:
                 self._log_missing_handler(lane)
         return jobs
+
+    def _take_after_holding(self, lane: Lane, count: int, claimed: Claimed) -> list[Job]:
+        """Fill the rest of a claim that has held jobs, or keep its slots from later lanes."""
+        jobs, is_searched = claimed.jobs, True
+        if not lane.isolated:
+            jobs, is_searched = self._look_ahead(lane, count, claimed)
+        if len(jobs) == count:
+            return jobs
+        self.has_more_to_search = True
+        # Only once, or a steady stream of held jobs would starve the later lanes.
+        if not is_searched or lane not in self._polled_again:
+            self._poll_again(lane)
+        return jobs
+
+    def _poll_again(self, lane: Lane) -> NoReturn:
+        self.has_more_to_search = True
+        self._has_ended_early = True
+        self._polled_again.add(lane)
+        raise HasHeldJobs
+
+    def _look_ahead(self, lane: Lane, count: int, claimed: Claimed) -> tuple[list[Job], bool]:
+        """Lease from behind the jobs that are yet to be held: reading is faster than holding.
+
+        Return all jobs of the claim, and whether the search has reached the end of the lane.
+        """
+        jobs, held = claimed
+        for _ in range(LOOK_AHEAD_WINDOWS):
+            claim = self._claim_for(lane, count - len(jobs))
+            if claim is None or not claim.count:
+                break
+            since, until = self._next_window(lane)
+            found = self._send(replace(claim, since=since, until=until, without=sorted(held)))
+            # The next claim will probably hold jobs too, and `continue_backlog` can't look ahead.
+            self._is_in_backlog = False
+            jobs = jobs + found.jobs
+            held |= found.held
+            if found.held or len(jobs) == count:
+                continue
+            if until is None:
+                return jobs, True
+            if found.jobs or not claim.free:
+                # A job on its last attempt may have been left in this window.
+                break
+            self._searched[lane] = until
+        return jobs, False
+
+    def _next_window(self, lane: Lane) -> tuple[sql.Watermark | None, sql.Watermark | None]:
+        """Return the marks between which to look ahead. None is the start or end of the lane."""
+        connection = connections[self._alias]
+        dialect = sql.dialect(connection)
+        marks = [self._searched.get(lane)]
+        if dialect.index_keeps_leased:
+            marks.append(self._lanes.reader.watermarks[lane])
+        since = max(filter(None, marks), default=None)
+        return since, dialect.mark_ahead(connection, lane, since, LOOK_AHEAD_WINDOW)
 
     def _waits_for_turn(self, lane: Lane) -> bool:
         """Return whether a lane's first job must not start beside the isolated jobs held here."""
@@ -120,17 +196,19 @@ class Leases:
             return False
         # The scan was quick, so the start of the lane is too, and no watermark is needed.
         claim = self._claim_for(lane, room)
-        jobs = [] if claim is None else self._send(replace(claim, seen=seen))
+        jobs, held = Claimed([]) if claim is None else self._send(replace(claim, seen=seen))
         if len(jobs) < room:
             self._lanes.expire()
             self._context.paused.expire()
+        if held and not jobs:
+            self._poll_again(lane)
         return bool(jobs)
 
-    def _lease(self, lane: Lane, count: int) -> list[Job]:
+    def _lease(self, lane: Lane, count: int) -> Claimed:
         if lane.isolated and not self._claimed_jobs.reserve_isolated():
             raise NeedsFreeSlot
         if (claim := self._claim_for(lane, count)) is None:
-            return []
+            return Claimed([])
         since, until = self._lanes.reader.watermarks[lane], None
         # Only tasks can run, which may be far apart: they are searched for piece by piece. That is
         # not worth a query in a lane that was empty until a notification named it.
@@ -140,16 +218,17 @@ class Leases:
         elif claim.payloads:
             self._search.forget(lane)
         claim = replace(claim, since=since, until=until)
-        if (jobs := self._send(claim)) or self._has_held:
+        claimed = self._send(claim)
+        if claimed.jobs or claimed.held:
             if is_search:
                 self._search.found(lane, until)
-            return jobs
+            return claimed
         if not claim.free and self._is_last_attempt(claim):
             self._claimed_jobs.prefetch.reset()
             raise NeedsFreeSlot
         if is_search:
             self._search.found_none(lane, until)
-        return []
+        return claimed
 
     def _claim_for(self, lane: Lane, count: int) -> sql.Claim | None:
         """Return the claim of a lane's first jobs, or None if this worker can run none of them."""
@@ -169,12 +248,12 @@ class Leases:
             traced=telemetry.is_on(),
         )
 
-    def _send(self, claim: sql.Claim) -> list[Job]:
+    def _send(self, claim: sql.Claim) -> Claimed:
         """Lease jobs, and add them to the claimed jobs."""
         lane, self._sent_at = claim.lane, monotonic()
         handler = self._handlers.of_queue(lane.queue)
         options, deadline = self._context.queue_options(lane.queue), self._sent_at + claim.seconds
-        jobs = self._lease_or_hold(claim)
+        jobs, held = self._lease_or_hold(claim)
         self._is_in_backlog = len(jobs) == claim.count
         claimed = [
             ClaimedJob(job, None if job.task else handler, options, deadline) for job in jobs
@@ -184,20 +263,19 @@ class Leases:
         self._claimed_jobs.add(claimed, isolated=lane.isolated)
         if jobs:
             self._record(lane, jobs)
-        return jobs
+        return Claimed(jobs, held)
 
-    def _lease_or_hold(self, claim: sql.Claim) -> list[Job]:
+    def _lease_or_hold(self, claim: sql.Claim) -> Claimed:
         task_gates = self._context.paused.controls.task_gates
         if not task_gates:
-            return transitions.lease(self._alias, claim)
+            return Claimed(transitions.lease(self._alias, claim))
         claimed = lease_or_hold(self._alias, claim, task_gates)
-        if claimed.has_held:
+        if claimed.held:
             self._note_held(claim.lane)
-        return claimed.jobs
+        return claimed
 
     def _note_held(self, lane: Lane) -> None:
         """Poll again at once, with a round for the held jobs. Other queues get their turn first."""
-        self._has_held = True
         self._lanes.mark_served(lane)
         self._context.admitter.note_gates()
         self._context.admitter.request()
