@@ -181,6 +181,16 @@ class ThrottleTests(TaskCase):
         resume()
         self.leased("d")
 
+    def test_held_jobs_start_by_priority(self):
+        pause()
+        self.charges("abc")
+        self.charges("XYZ", priority=50)
+        self.leased("")
+        throttle(1)
+        for name in "XYZabc":
+            [job] = self.leased(name)
+            self.queue.ack(job)
+
     def test_jobs_that_already_run_count(self):
         self.charges("abcde")
         running = self.leased("abc", 3)
@@ -266,11 +276,25 @@ class NameTests(TaskCase):
                 resume(resumed)
                 self.assert_runs("aa")
 
-    def test_old_name_in_a_module_that_is_not_imported_yet(self):
+    def add_module_with_alias(self):
         folder = self.enterContext(tempfile.TemporaryDirectory())
         Path(folder, "moved_tasks.py").write_text(f"from {__name__} import charge")
         self.enterContext(mock.patch.object(sys, "path", [folder, *sys.path]))
         self.addCleanup(sys.modules.pop, "moved_tasks", None)
+
+    def test_pause_by_an_alias_reaches_processes_that_have_not_imported_it(self):
+        self.add_module_with_alias()
+        for end_pause in (resume, lambda: throttle(1)):
+            pause("moved_tasks.charge")
+            del sys.modules["moved_tasks"]
+            self.charges("a")
+            self.assert_runs("")
+            end_pause()
+            self.assertFalse([one for one in held_tasks("default").values() if one.is_paused])
+            self.assert_runs("a")
+
+    def test_old_name_in_a_module_that_is_not_imported_yet(self):
+        self.add_module_with_alias()
         pause()
         rows(charge.enqueue("a")).update(task="moved_tasks.charge")
         self.assert_runs("")

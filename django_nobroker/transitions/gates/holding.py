@@ -51,11 +51,12 @@ def task_gate(task: str) -> str:
 
 def gates_of(task: str, gates: Iterable[str]) -> list[str]:
     """Return the gates that belong to a task, under any of its names that are imported."""
-    own = {task_gate(task), task_gate(_current_name(task))}
-    return sorted(gate for gate in gates if task_gate(_current_name(task_of_gate(gate))) in own)
+    own = {task_gate(task), task_gate(current_name(task))}
+    return sorted(gate for gate in gates if task_gate(current_name(task_of_gate(gate))) in own)
 
 
-def _current_name(path: str) -> str:
+def current_name(path: str) -> str:
+    """Return the name of the task that a path is an alias of, if its module is imported."""
     task = tasks.if_imported(path)
     return path if task is None else task.module_path
 

@@ -17,11 +17,11 @@ from ...exceptions import NotATask, QueueError, UnknownTask
 from ...gates import MAX_COUNT
 from ...integrations import adapters
 from ...models import KEY_LENGTH, UNFINISHED, Job, KeyControl, Ticket
-from ...models.tickets import TASK_COUNT, TASK_KEYS
+from ...models.tickets import TASK_COUNT, TASK_KEYS, task_of_gate
 from ...tasks.databases import job_databases
 from ...values.arguments import whole_number
 from .controls import change_keys, end_of_pause, wake_unique
-from .holding import gates_of, task_gate
+from .holding import current_name, gates_of, task_gate
 
 if TYPE_CHECKING:
     from ...tasks.framework import Task
@@ -55,7 +55,8 @@ def resume_task(alias: str, task: Task[..., Any] | str) -> bool:
 
     Raises QueueError for an unknown task.
     """
-    if gates := gates_of(_checked_name(alias, task), held_keys(alias).values_list("pk", flat=True)):
+    gates = _held_gates(alias, _checked_name(alias, task))
+    if gates:
         _change(alias, gates, paused_until=None, paused_by="", override=None)
     return bool(gates)
 
@@ -72,9 +73,20 @@ def known_gates(alias: str, task: str) -> list[str]:
     return gates_of(task, keys.values_list("pk", flat=True))
 
 
+def _held_gates(alias: str, task: str) -> list[str]:
+    """Return the gates at which a task is paused or throttled, under any of its names."""
+    gates = list(held_keys(alias).values_list("pk", flat=True))
+    for gate in gates:
+        # An alias is only recognized once its module is imported.
+        tasks.find_or_none(task_of_gate(gate))
+    return gates_of(task, gates)
+
+
 def _hold(alias: str, task: Task[..., Any] | str, by: str, **values: Any) -> None:
     name = _checked_name(alias, task)
-    gates = sorted({task_gate(name), *known_gates(alias, name)})
+    # Workers may never import the module of an alias, so they need the key of the current name.
+    own = {task_gate(name), task_gate(current_name(name))}
+    gates = sorted({*own, *_held_gates(alias, name), *known_gates(alias, name)})
     values |= {"count": TASK_COUNT, "period": 0, "used_at": Now(), "paused_by": by[:KEY_LENGTH]}
     _change(alias, gates, **values)
 
