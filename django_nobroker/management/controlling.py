@@ -57,7 +57,10 @@ class ControlVerb(Verb):
                 raise CommandError(f"{error} {advice}", returncode=error.returncode) from error
         results = []
         for one in aliases:
-            results.append(change(one))
+            try:
+                results.append(change(one))
+            except QueueError as error:
+                raise QueueError(f"{error}{_suggestion(one, self.options['task'])}") from error
             self.done = f"The task was changed only in: {', '.join(aliases[: len(results)])}."
         for caveat in task_controls.caveats(alias, self.options["task"]):
             self.warn(caveat)
@@ -71,6 +74,14 @@ def mistaken_tasks(alias: str, queues: Sequence[str]) -> dict[str, str]:
         for name in stats.unknown_queues(alias, queues)
         if (task := _task_named(alias, name))
     }
+
+
+def _suggestion(alias: str, name: str) -> str:
+    """Return a sentence with the full path of the task that a short name stands for, or ""."""
+    path = _task_named(alias, name) if name.isprintable() else None
+    if path is None or path == name:
+        return ""
+    return f" Did you mean --task {in_a_line(path)}?"
 
 
 def _task_named(alias: str, name: str) -> str | None:

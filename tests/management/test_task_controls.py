@@ -54,6 +54,13 @@ class TaskControlTests(VerbCase):
                 self.assertIn(message, self.refused(*args))
         self.assertFalse(KeyControl.objects.exists() or QueueControl.objects.exists())
 
+    def test_short_name_is_refused_with_the_full_path(self):
+        add.enqueue(1)
+        for args in (["pause"], ["resume"], ["throttle", 2]):
+            with self.subTest(args):
+                self.assertIn(f"Did you mean --task {TASK}?", self.refused(*args, "--task", "add"))
+        self.assertNotIn("Did you mean", self.refused("throttle", 0, "--task", TASK))
+
     def test_handler_is_refused_with_its_queue(self):
         with self.settings(NOBROKER={"QUEUES": {"mail": {"HANDLER": "shop.send"}}}):
             self.assertIn("nobroker pause mail", self.refused("pause", "--task", "shop.send"))
