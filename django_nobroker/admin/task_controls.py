@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from .. import conf, tasks, transitions
 from ..exceptions import QueueError
 from ..integrations import adapters
-from ..models import Job, KeyControl, TaskTotal
+from ..models import UNFINISHED, Job, KeyControl, TaskTotal
 from ..reports import figures, task_controls
 from ..reports.access import may
 from ..tasks.databases import job_databases
@@ -49,6 +49,13 @@ def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
     if not _is_known(task):
         raise Http404(_("There is no such task."))
     try:
+        if not _sees_all_jobs(pages, request, task):
+            raise QueueError(
+                _(
+                    "Nothing was done, because this would also affect jobs that you can't see. "
+                    "Ask someone who can see all jobs of the task."
+                )
+            )
         done = _apply(request, databases.current(), task)
     except QueueError as error:
         messages.error(request, str(error))
@@ -73,6 +80,20 @@ def _is_known(task: str) -> bool:
         or TaskTotal.objects.using(alias).filter(pk=TaskTotal.id_of(task)).exists()
         or Job.objects.using(alias).filter(task=task).exists()
     )
+
+
+def _sees_all_jobs(pages: BaseAdmin, request: HttpRequest, task: str) -> bool:
+    """Return False if `get_queryset()` hides an unfinished job of a task, or all of its jobs."""
+    visible = pages.get_queryset(request).order_by()
+    if not visible.query.where:
+        return True
+    visible = visible.filter(task=task)
+    aliases = [alias for alias in job_databases() if may(request, PERMISSION, alias)]
+    for alias in aliases:
+        unfinished = Job.objects.using(alias).filter(task=task, state__in=UNFINISHED)
+        if unfinished.exclude(pk__in=visible.using(alias).values("pk")).exists():
+            return False
+    return any(visible.using(alias).exists() for alias in aliases)
 
 
 def _apply_elsewhere(request: HttpRequest, task: str) -> str:

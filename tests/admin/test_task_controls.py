@@ -7,11 +7,12 @@ from django.contrib.admin.utils import quote
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker import tasks, transitions
+from django_nobroker import Job, tasks, transitions
+from django_nobroker.admin import JobAdmin
 from django_nobroker.models import KeyControl
 from django_nobroker.reports.task_controls import held_tasks
 from django_nobroker.testing import run_due
-from tests.support.admin.users import staff
+from tests.support.admin.users import schema, staff
 from tests.support.ledger import LedgerMixin
 from tests.task_samples import add
 
@@ -76,7 +77,49 @@ class ControlTests(ControlCase):
         self.assertNotContains(page, 'value="pause"')
 
 
+class NarrowedTests(LedgerMixin, ControlCase):
+    """The admin shows only the queue "team"."""
+
+    def setUp(self):
+        super().setUp()
+        everything = JobAdmin.get_queryset
+
+        def get_queryset(admin, request):
+            return everything(admin, request).filter(queue="team")
+
+        self.enterContext(mock.patch.object(JobAdmin, "get_queryset", get_queryset))
+
+    def assert_refused(self):
+        for action in ("pause", "throttle", "resume"):
+            self.assertContains(self.post(action, count=1), "jobs that you can")
+        self.assertFalse(KeyControl.objects.exists() or LogEntry.objects.exists())
+
+    def test_own_task_can_be_paused(self):
+        add.using(queue_name="team").enqueue(1)
+        Job.objects.filter(pk=add.enqueue(1).id).cancel()
+        self.assertContains(self.post("pause"), "The task was paused by ann")
+
+    def test_task_without_a_visible_job_is_refused(self):
+        self.assert_refused()
+
+    def test_task_with_a_hidden_job_is_refused(self):
+        add.using(queue_name="team").enqueue(1)
+        add.enqueue(1)
+        self.assert_refused()
+
+    def test_task_with_a_hidden_job_in_another_database_is_refused(self):
+        add.using(queue_name="team").enqueue(1)
+        add.using(backend="books").enqueue(1)
+        self.assert_refused()
+
+
 class DatabaseTests(LedgerMixin, ControlCase):
+    def test_tenant_cannot_pause_a_task_in_a_shared_database(self):
+        with schema("south"), self.settings(TENANT_APPS=["django_nobroker"]):
+            self.client.post(PAGE, {"action": "pause"})
+        self.assertTrue(held_tasks("default"))
+        self.assertFalse(held_tasks("ledger"))
+
     def test_task_is_paused_in_every_database(self):
         self.assertNotContains(self.post("pause"), "apply to its jobs")
         self.assertTrue(held_tasks("ledger")[add.module_path].is_paused)
