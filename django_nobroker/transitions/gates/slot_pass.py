@@ -5,16 +5,16 @@ A pass applies these rules, in this order:
 1. A gate has room while fewer slots are in use than its count, and less than a page of its jobs is
    unclaimed (`Tally.free`).
 2. A key that is paused or was made smaller takes back the slots of unclaimed jobs, and a
-   limit also those that blocked jobs keep (`_recall`).
+   limit also those that blocked jobs keep (`_Recall`).
 3. Only the waiters that can get a slot are read: a free one, or one that a less urgent job hasn't
-   used (`_read_heads`, `_load_yielding`).
+   used (`_Reader`).
 4. The waiters try in order of urgency, then of arrival. Each takes its turns and slots one by one,
-   and passes no job that has reached a gate before it (`_walk`).
+   and passes no job that has reached a gate before it (`_Walk`).
 5. A job that meets a full gate waits there, and gives back its slots. It keeps one at which it was
-   overtaken, unless that could close a cycle (`_stop`).
+   overtaken, unless that could close a cycle (`_Walk._stop`).
 6. A job that has all its slots is admitted. Where that exceeds a count, the least urgent unclaimed
-   job goes back in line (`_admit`).
-7. A gate that still has room and unread waiters gets another pass (`_continue_later`).
+   job goes back in line (`_Walk._admit`).
+7. A gate that still has room and unread waiters gets another pass (`SlotPass._continue_later`).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain
 
@@ -44,19 +45,22 @@ TOP_UP_AFTER = timedelta(seconds=0.5)
 Gates = dict[str, Ticket]
 
 
+@dataclass
+class _Head:
+    """The first waiters of a gate's line."""
+
+    # The jobs that were read from the line.
+    ids: list[int]
+    # Those that the round could lock and that still wait, each with its place.
+    waiters: dict[Entry, Place] = field(default_factory=dict)
+
+
 class SlotPass:
     """One pass over some gates: their first waiters try to start, in order of urgency and age."""
 
     def __init__(self, tracker: Tracker) -> None:
         self.tracker = tracker
-        self.changes = tracker.changes
-        self.capacities = tracker.capacities
-        self.aside = tracker.aside
-        self.tallies: dict[str, Tally] = defaultdict(
-            lambda: Tally(tracker.capacities, tracker.aside)
-        )
-        # The ids of the waiters that have yet to try, by their places.
-        self.heap: list[tuple[Place, int]] = []
+        self.tallies = _Tallies(tracker)
 
     def run(self, gates: Gates, share: int, stalled: set[str]) -> None:
         """Admit jobs at these gates, reading up to `share` waiters of each.
@@ -64,21 +68,49 @@ class SlotPass:
         Only as many are read as can get a slot, unless the gate is `stalled`: its first waiters
         were of no use in an earlier pass. This pass adds to that set.
         """
-        self.capacities.load(gates.values())
-        self.capacities.retime(self._count(gates.values()))
-        self._recall(gates)
-        heads = self._read_heads(gates, share, stalled)
-        entered = self._load_waiters(gates, heads)
-        self._load_yielding([entry for entries in entered.values() for entry in entries])
-        heapq.heapify(self.heap)
-        while self.heap:
-            place, pk = heapq.heappop(self.heap)
-            self._walk(self.tracker.entries[pk], place)
-        self._continue_later(gates, heads, entered, stalled)
+        tracker, tallies = self.tracker, self.tallies
+        tracker.capacities.load(gates.values())
+        holders = tallies.count(gates.values())
+        tracker.capacities.retime(holders)
+        _Recall(tracker, tallies, gates).run()
+        heads = _Reader(tracker, tallies, gates, share, stalled).read()
+        _Walk(tracker, tallies).run(heads.values())
+        self._continue_later(gates, heads, stalled)
 
-    def _count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
+    def _continue_later(self, gates: Gates, heads: dict[str, _Head], stalled: set[str]) -> None:
+        """Ask for another pass at each gate whose unread waiters may get a slot."""
+        for name, head in heads.items():
+            ticket = gates[name]
+            tally = self.tallies[name]
+            if tally.read_up_to is None:
+                continue
+            # Jobs that are withheld or locked have timers of their own.
+            is_held_up = not head.waiters and (
+                name in stalled or self.tracker.withheld.issuperset(head.ids)
+            )
+            if tally.free(ticket) > 0 and not is_held_up:
+                self.tracker.changes.touch(ticket)
+                if not tally.has_served:
+                    stalled.add(name)
+            elif tally.has_served and tally.waits_for_claims(ticket):
+                self.tracker.changes.touch(ticket)
+
+
+class _Tallies(dict[str, Tally]):
+    """The tally of each gate that a pass meets, by name."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self.tracker = tracker
+        self.changes = tracker.changes
+
+    def __missing__(self, gate: str) -> Tally:
+        tally = self[gate] = Tally(self.tracker.capacities, self.tracker.aside)
+        return tally
+
+    def count(self, tickets: Iterable[Ticket]) -> list[sql.Holders]:
         """Count the holders at the gates of these tickets, unless that is done; return them."""
-        if not (names := {one.gate for one in tickets if not self.tallies[one.gate].is_counted}):
+        names = {ticket.gate for ticket in tickets if not self[ticket.gate].is_counted}
+        if not names:
             return []
         self.changes.flush()
         holders = sql.count_holders(self.changes.dialect, self.changes.connection, names)
@@ -86,170 +118,287 @@ class SlotPass:
         for group in holders:
             by_gate[group.gate].append(group)
         for name in names:
-            self.tallies[name].count(by_gate[name])
-        for entry in map(self.tracker.entries.__getitem__, self.aside.unclaimed):
-            for ticket in entry.slots if entry.is_admitted else ():
+            self[name].count(by_gate[name])
+        for pk in self.tracker.aside.unclaimed:
+            entry = self.tracker.entries[pk]
+            if not entry.is_admitted:
+                continue
+            for ticket in entry.slots:
                 if ticket.gate in names:
-                    self.tallies[ticket.gate].note_unclaimed(entry)
+                    self[ticket.gate].note_unclaimed(entry)
         return holders
 
-    def _count_again(self, gates: Gates) -> None:
-        for tally in self.tallies.values():
+    def count_again(self, gates: Gates) -> None:
+        """Discard all counts, and count the holders at these gates."""
+        for tally in self.values():
             tally.expire()
-        self._count(gates.values())
+        self.count(gates.values())
 
-    def _free(self, ticket: Ticket) -> int:
-        return self.tallies[ticket.gate].free(ticket)
+    def free(self, ticket: Ticket) -> int:
+        """Return how many slots are free at a ticket's gate; negative if it is overbooked."""
+        return self[ticket.gate].free(ticket)
 
-    def _recall(self, gates: Gates) -> None:
-        """Take back a page of unused slots at keys that have been paused or made smaller."""
-        overbooked = {
-            name: one for name, one in gates.items() if one.is_slot and self._free(one) < 0
+    def take(self, ticket: Ticket) -> None:
+        """Give a slot or turn to a blocked job."""
+        self[ticket.gate].take(ticket)
+        self.changes.update(ticket, state=HOLDING)
+
+    def give_back(self, ticket: Ticket) -> None:
+        """Free a slot or turn of a job that stays blocked."""
+        self[ticket.gate].give_back(ticket)
+        self.changes.update(ticket, state=IDLE)
+
+    def take_back(self, entry: Entry) -> None:
+        """Free all slots of an admitted job, and put it back in line."""
+        for ticket in entry.slots:
+            self[ticket.gate].take_back(entry)
+        self.tracker.slots.recall(entry)
+        self.tracker.advance(entry)
+
+
+class _Recall:
+    """Takes back a page of unused slots at keys that have been paused or made smaller."""
+
+    def __init__(self, tracker: Tracker, tallies: _Tallies, gates: Gates) -> None:
+        self.tracker = tracker
+        self.changes = tracker.changes
+        self.tallies = tallies
+        self.gates = gates
+        self.overbooked = {
+            name: ticket
+            for name, ticket in gates.items()
+            if ticket.is_slot and tallies.free(ticket) < 0
         }
-        names = [one for one in overbooked if self.tallies[one].admitted or self.tallies[one].kept]
+
+    def run(self) -> None:
+        """Lock the newest holders, then free the slots of blocked ones, then of admitted ones."""
+        # A running job keeps its slot, so skip the gates that have no other holders.
+        names = [
+            name
+            for name in self.overbooked
+            if self.tallies[name].admitted or self.tallies[name].kept
+        ]
         if not names:
             return
+        page = self._load_holders(names)
+        holders = [entry for entry in page if not entry.is_busy]
+        self._free_kept_slots(holders)
+        self._block_admitted(holders, names)
+        self.tallies.count_again(self.gates)
+        if len(page) == self.tracker.size:
+            # There may be more holders.
+            for ticket in self.overbooked.values():
+                self.changes.touch(ticket)
+
+    def _load_holders(self, names: list[str]) -> list[Entry]:
+        """Lock a page of the jobs that hold slots here without running, least urgent first."""
         is_ready = job_subquery(Q(state=State.READY))
         held = self.changes.tickets.filter(is_ready, gate__in=names, state=HOLDING)
         newest = held.filter(job__isnull=False).order_by("-rank", "-job")
         ids = list(newest.values_list("job", flat=True)[: self.tracker.size])
         self.tracker.load(ids)
-        self._count_again(gates)
-        holders = [one for one in map(self.tracker.entries.__getitem__, ids) if not one.is_busy]
-        # Blocked jobs give way first. Not at a rate, which a suspended loop may have overbooked.
-        for ticket in chain.from_iterable(one.of_kind(Ticket.Kind.LIMIT) for one in holders):
-            if _is_kept(ticket) and ticket.gate in overbooked and self._free(ticket) < 0:
-                self._give_back(ticket)
-        entries = [entry for entry in holders if entry.is_admitted]
-        fences = {entry.id: entry.fence for entry in entries if entry.started_at}
-        # A suspended loop overbooks its rates, and continues all the same.
+        # Loading corrects their tickets, which may free slots.
+        self.tallies.count_again(self.gates)
+        return [self.tracker.entries[pk] for pk in ids]
+
+    def _free_kept_slots(self, holders: list[Entry]) -> None:
+        for entry in holders:
+            # Not at a rate, which a suspended loop may have overbooked.
+            for ticket in entry.of_kind(Ticket.Kind.LIMIT):
+                if _is_kept(ticket) and self._is_excess(ticket):
+                    self.tallies.give_back(ticket)
+
+    def _block_admitted(self, holders: list[Entry], names: list[str]) -> None:
+        admitted = [entry for entry in holders if entry.is_admitted]
+        fences = {entry.id: entry.fence for entry in admitted if entry.started_at}
         loops = reservations.suspended(self.changes.alias, names, fences)
-        for entry in entries:
+        for entry in admitted:
+            # A suspended loop overbooks its rates, and continues all the same.
             slots = entry.of_kind(Ticket.Kind.LIMIT) if entry.id in loops else entry.slots
-            if any(one.gate in overbooked and self._free(one) < 0 for one in slots):
-                self._take_back(entry)
-        self._count_again(gates)
-        if len(ids) == self.tracker.size:
-            for ticket in overbooked.values():
-                self.changes.touch(ticket)
+            if any(map(self._is_excess, slots)):
+                self.tallies.take_back(entry)
 
-    def _take_back(self, entry: Entry) -> None:
-        for ticket in entry.slots:
-            self.tallies[ticket.gate].take_back(entry)
-        self.tracker.slots.recall(entry)
-        self.tracker.advance(entry)
+    def _is_excess(self, ticket: Ticket) -> bool:
+        """Return whether a ticket's gate is still overbooked."""
+        return ticket.gate in self.overbooked and self.tallies.free(ticket) < 0
 
-    def _read_heads(self, gates: Gates, share: int, stalled: set[str]) -> dict[str, list[int]]:
-        """Return the waiters that may get a slot: a free one, or that of a less urgent job."""
-        lengths = {}
-        for name, ticket in gates.items():
-            free = share if name in stalled else self._free(ticket)
-            if length := min(max(free, 0) + len(self.tallies[name].admitted), share):
-                lengths[name] = length
+
+class _Reader:
+    """Reads and locks the waiters that may get a slot: a free one, or a less urgent job's."""
+
+    def __init__(
+        self, tracker: Tracker, tallies: _Tallies, gates: Gates, share: int, stalled: set[str]
+    ) -> None:
+        self.tracker = tracker
+        self.changes = tracker.changes
+        self.aside = tracker.aside
+        self.tallies = tallies
+        self.gates = gates
+        self.share = share
+        self.stalled = stalled
+
+    def read(self) -> dict[str, _Head]:
+        """Return the head of each line that has one, in the order of the gates."""
+        heads = self._read_heads()
+        self._load_waiters(heads)
+        self._load_yielding(heads)
+        return heads
+
+    def _read_heads(self) -> dict[str, _Head]:
+        lengths = self._lengths()
         lines, partial = self._lines(lengths)
         self.changes.flush()
-        found = sql.read_waiters(self.changes.dialect, self.changes.connection, lines)
-        partial |= {line.gate for line in lines if len(found[line.gate]) >= line.length}
-        heads, left = {}, self.tracker.size
-        for name, ticket in gates.items():
-            if not found[name]:
+        waiters = sql.read_waiters(self.changes.dialect, self.changes.connection, lines)
+        # A line that fills its page may have more waiters.
+        partial |= {line.gate for line in lines if len(waiters[line.gate]) >= line.length}
+        heads = {}
+        room = self.tracker.size
+        for name, ticket in self.gates.items():
+            if not waiters[name]:
                 continue
             line = sorted(
-                ((self.aside.of_waiter(one), one.reached_at), one.id) for one in found[name]
+                ((self.aside.of_waiter(waiter), waiter.reached_at), waiter.id)
+                for waiter in waiters[name]
             )
             usable = self._usable(ticket, [urgency for (urgency, _), _ in line])
-            if name in stalled and self._free(ticket) > 0:
-                usable = share
-            if not (head := line[: min(usable, lengths[name])]):
+            first = line[: min(usable, lengths[name])]
+            if not first:
                 continue
+            ids = [pk for _, pk in first]
             # Jobs that are loaded already don't add to the size of the round.
-            unloaded = [pk for _, pk in head if pk not in self.tracker.entries]
-            if unloaded and left <= 0:
+            unloaded = [pk for pk in ids if pk not in self.tracker.entries]
+            if unloaded and room <= 0:
                 self.changes.touch(ticket)
                 continue
-            heads[name], left = [pk for _, pk in head], left - len(unloaded)
-            if len(head) < len(line) or name in partial:
-                last_place, _ = head[-1]
+            room -= len(unloaded)
+            heads[name] = _Head(ids)
+            if len(first) < len(line) or name in partial:
+                last_place, _ = first[-1]
                 self.tallies[name].note_unread(after=last_place)
         return heads
 
-    def _usable(self, ticket: Ticket, waiters: list[Urgency]) -> int:
-        """Return how many of these waiters should try at the gate of a ticket."""
-        tally = self.tallies[ticket.gate]
-        # At a gate that waits for claims, one waiter has to ask for the next round.
-        usable = 1 if tally.waits_for_claims(ticket) else max(tally.free(ticket), 0)
-        if not tally.admitted:
-            return usable
-        least_urgent, _ = max(tally.admitted)
-        return max(usable, len([one for one in waiters if one < least_urgent]))
+    def _lengths(self) -> dict[str, int]:
+        """Return how many waiters to read at each gate where one may get a slot."""
+        lengths = {}
+        for name, ticket in self.gates.items():
+            tally = self.tallies[name]
+            free = self.share if name in self.stalled else tally.free(ticket)
+            length = min(max(free, 0) + len(tally.admitted), self.share)
+            if length:
+                lengths[name] = length
+        return lengths
 
     def _lines(self, lengths: dict[str, int]) -> tuple[list[Line], set[str]]:
         """Return the lines to read, and the gates at which they leave out some queues."""
-        tracker, changes = self.tracker, self.changes
+        changes = self.changes
         waiting: dict[str, list[str]] = {}
         if self.aside.queues:
             changes.flush()
             waiting = sql.waiting_queues(changes.dialect, changes.connection, lengths)
-        lines, partial = [], set()
+        lines = []
+        partial = set()
         for gate, length in lengths.items():
-            tiers = {one: self.aside.queues.get(one, NORMAL) for one in waiting.get(gate, ())}
-            # The first waiter of a queue that is behind may be next in it.
-            most = max(min(tiers.values(), default=NORMAL), BEHIND)
-            first = [queue for queue, tier in tiers.items() if tier <= most]
-            if len(tiers) < 2 or {*tiers.values()} == {NORMAL}:
+            tiers = {queue: self.aside.queues.get(queue, NORMAL) for queue in waiting.get(gate, ())}
+            if len(tiers) < 2 or set(tiers.values()) == {NORMAL}:
+                # No queue comes before another, so they share one line.
                 lines.append(Line(gate, "", WAITING, length))
                 continue
-            each = min(length, max(tracker.size // len(first), 1))
-            lines += [Line(gate, "", WAITING, each, queue) for queue in first]
-            if len(first) < len(tiers):
+            # The first waiter of a queue that is behind may be next in it.
+            last_tier = max(min(tiers.values()), BEHIND)
+            queues = [queue for queue, tier in tiers.items() if tier <= last_tier]
+            per_queue = min(length, max(self.tracker.size // len(queues), 1))
+            lines += [Line(gate, "", WAITING, per_queue, queue) for queue in queues]
+            if len(queues) < len(tiers):
                 partial.add(gate)
         return lines, partial
 
-    def _load_waiters(self, gates: Gates, heads: dict[str, list[int]]) -> dict[str, list[Entry]]:
-        """Lock these waiters and count their other gates; return those that still wait."""
-        self.tracker.load(pk for ids in heads.values() for pk in ids)
+    def _usable(self, ticket: Ticket, waiters: list[Urgency]) -> int:
+        """Return how many of these waiters should try at the gate of a ticket."""
+        tally = self.tallies[ticket.gate]
+        free = tally.free(ticket)
+        if free > 0 and ticket.gate in self.stalled:
+            return self.share
+        # At a gate that waits for claims, one waiter has to ask for the next round.
+        usable = 1 if tally.waits_for_claims(ticket) else max(free, 0)
+        if not tally.admitted:
+            return usable
+        least_urgent, _ = max(tally.admitted)
+        more_urgent = sum(urgency < least_urgent for urgency in waiters)
+        return max(usable, more_urgent)
+
+    def _load_waiters(self, heads: dict[str, _Head]) -> None:
+        """Lock the jobs of these heads, note which still wait, and count their other gates."""
+        self.tracker.load(pk for head in heads.values() for pk in head.ids)
         for name in self.changes.vacated & self.changes.touched.keys():
             # Loading the jobs may have freed slots, so count them again.
             self.tallies[name].expire()
-        entered = {gate: self._enter(gate, ids) for gate, ids in heads.items()}
-        paths = [path_of(entry) for entries in entered.values() for entry in entries]
-        self._count(chain(gates.values(), *paths))
-        return entered
+        for gate, head in heads.items():
+            head.waiters = self._still_waiting(gate, head.ids)
+        paths = [path_of(entry) for head in heads.values() for entry in head.waiters]
+        self.tallies.count(chain(self.gates.values(), *paths))
 
-    def _enter(self, gate: str, ids: list[int]) -> list[Entry]:
-        """Add the jobs that still wait in a line to the heap, and return them."""
-        places = {
-            entry: (self.aside.of_waiter(entry), ticket.reached_at)
-            for entry in map(self.tracker.entries.__getitem__, ids)
-            if not entry.is_busy
-            for ticket in path_of(entry)
-            if (ticket.gate, ticket.state) == (gate, WAITING)
-        }
-        self.heap += [(place, entry.id) for entry, place in places.items()]
-        return list(places)
+    def _still_waiting(self, gate: str, ids: list[int]) -> dict[Entry, Place]:
+        places = {}
+        for pk in ids:
+            entry = self.tracker.entries[pk]
+            if entry.is_busy:
+                continue
+            for ticket in path_of(entry):
+                if ticket.gate == gate and ticket.state == WAITING:
+                    places[entry] = (self.aside.of_waiter(entry), ticket.reached_at)
+        return places
 
-    def _load_yielding(self, waiters: list[Entry]) -> None:
-        """Lock the admitted jobs whose slots these waiters may need."""
-        asking = defaultdict(list)
-        for entry in waiters:
-            for ticket in (one for one in entry.slots if self.tallies[one.gate].admitted):
-                asking[ticket.gate].append((self.aside.of_waiter(entry), ticket))
-        needed: dict[int, Ticket] = {}
-        for gate, asked in asking.items():
-            first, ticket = min(asked, key=lambda one: one[0])
-            if len(asked) > self._free(ticket):
-                last = sorted(self.tallies[gate].admitted, reverse=True)[: len(asked)]
-                needed |= {pk: ticket for urgency, pk in last if first < urgency}
+    def _load_yielding(self, heads: dict[str, _Head]) -> None:
+        """Lock the admitted jobs whose slots the waiters may need."""
+        needed = self._needed_holders(heads)
         self.tracker.load(needed)
-        for entry in sorted(
-            map(self.tracker.entries.__getitem__, needed), key=self.aside.of_holder
-        ):
+        holders = [self.tracker.entries[pk] for pk in needed]
+        for entry in sorted(holders, key=self.aside.of_holder):
             if entry.is_admitted:
                 for ticket in entry.slots:
                     self.tallies[ticket.gate].note_yielding(entry)
             else:
                 # It is being claimed, and there may be others.
                 self.changes.touch_at(needed[entry.id], self.changes.now + TOP_UP_AFTER)
+
+    def _needed_holders(self, heads: dict[str, _Head]) -> dict[int, Ticket]:
+        """Return the ids of the jobs that may have to give way, each with a ticket of the gate."""
+        requests_by_gate = defaultdict(list)
+        for entry in chain.from_iterable(head.waiters for head in heads.values()):
+            for ticket in entry.slots:
+                if self.tallies[ticket.gate].admitted:
+                    requests_by_gate[ticket.gate].append((self.aside.of_waiter(entry), ticket))
+        needed = {}
+        for gate, requests in requests_by_gate.items():
+            most_urgent, ticket = min(requests, key=lambda request: request[0])
+            if len(requests) <= self.tallies.free(ticket):
+                continue
+            least_urgent_first = sorted(self.tallies[gate].admitted, reverse=True)
+            for urgency, pk in least_urgent_first[: len(requests)]:
+                if most_urgent < urgency:
+                    needed[pk] = ticket
+        return needed
+
+
+class _Walk:
+    """Takes waiters through their gates, in the order of their places."""
+
+    def __init__(self, tracker: Tracker, tallies: _Tallies) -> None:
+        self.tracker = tracker
+        self.changes = tracker.changes
+        self.aside = tracker.aside
+        self.tallies = tallies
+        # The ids of the waiters that have yet to try, by their places.
+        self.heap: list[tuple[Place, int]] = []
+
+    def run(self, heads: Iterable[_Head]) -> None:
+        """Admit each of these waiters, or leave it at the gate that stops it."""
+        for head in heads:
+            self.heap += [(place, entry.id) for entry, place in head.waiters.items()]
+        heapq.heapify(self.heap)
+        while self.heap:
+            place, pk = heapq.heappop(self.heap)
+            self._walk(self.tracker.entries[pk], place)
 
     def _walk(self, entry: Entry, place: Place) -> None:
         """Take a job as far as it gets while all jobs before this place have had their try."""
@@ -261,13 +410,13 @@ class SlotPass:
         arrival = self.changes.now if current.gate in self.changes.vacated else current.reached_at
         if current.mode == OVERTAKEN:
             # The job may keep it even if it stops at an earlier slot.
-            self._take(current)
+            self.tallies.take(current)
         for ticket in path:
             if ticket.state == HOLDING:
                 continue
             if not ticket.is_slot and any(map(_is_kept, path)):
                 # The jobs that have this turn may be waiting for the slot that it keeps.
-                self._take(ticket)
+                self.tallies.take(ticket)
                 continue
             if ticket is not current and not ticket.has_reached:
                 self.changes.update(ticket, reached_at=arrival)
@@ -283,18 +432,11 @@ class SlotPass:
                 self._move(entry, current, ticket)
                 heapq.heappush(self.heap, (own, entry.id))
                 return
-            self._take(ticket)
+            self.tallies.take(ticket)
         self._admit(entry, path)
 
-    def _take(self, ticket: Ticket) -> None:
-        self.tallies[ticket.gate].take(ticket)
-        self.changes.update(ticket, state=HOLDING)
-
-    def _give_back(self, ticket: Ticket) -> None:
-        self.tallies[ticket.gate].give_back(ticket)
-        self.changes.update(ticket, state=IDLE)
-
     def _move(self, entry: Entry, current: Ticket, ticket: Ticket) -> None:
+        """Take a job out of the line of `current`, and put it in that of `ticket`."""
         if current.state == WAITING:
             self.changes.update(current, state=IDLE)
         self.changes.update(ticket, state=WAITING, rank=-entry.priority)
@@ -309,54 +451,41 @@ class SlotPass:
         if blocker.is_slot and (index < path.index(current) or is_overtaken):
             self.changes.update(blocker, mode=OVERTAKEN)
         self._move(entry, current, blocker)
-        self.tallies[blocker.gate].note_refused()
-        if self.tallies[blocker.gate].waits_for_claims(blocker):
+        tally = self.tallies[blocker.gate]
+        tally.note_refused()
+        if tally.waits_for_claims(blocker):
             self.changes.remind(blocker, self.changes.now + TOP_UP_AFTER)
+        self._release(entry, path, index)
+
+    def _release(self, entry: Entry, path: list[Ticket], stopped_at: int) -> None:
+        """Give back the slots and turns of a job that waits at this index of its path."""
         # Never wait for a slot that a blocked job keeps while keeping one: that may be a cycle.
-        may_keep = not any(self.tallies[one.gate].kept for one in path if one.state != HOLDING)
-        for position, ticket in enumerate(path):
-            if ticket.state != HOLDING or (position < index and not ticket.is_slot):
+        missing = [ticket for ticket in path if ticket.state != HOLDING]
+        may_keep = not any(self.tallies[ticket.gate].kept for ticket in missing)
+        for index, ticket in enumerate(path):
+            is_earlier_turn = index < stopped_at and not ticket.is_slot
+            if ticket.state != HOLDING or is_earlier_turn:
                 continue
-            is_within_count = self._free(ticket) >= 0
+            is_within_count = self.tallies.free(ticket) >= 0
             if may_keep and is_within_count and self.tracker.slots.may_keep(entry, ticket):
                 self.changes.remind(ticket, self.changes.now + KEEP_FOR)
                 continue
-            self._give_back(ticket)
+            self.tallies.give_back(ticket)
             is_wanted = self.tallies[ticket.gate].has_refused
             if is_wanted or ticket.mode == OVERTAKEN or not ticket.is_slot:
                 self.changes.touch(ticket)
 
     def _admit(self, entry: Entry, path: list[Ticket]) -> None:
+        """Admit a job that has all its slots, if need be in place of less urgent jobs."""
         for ticket in path:
             tally = self.tallies[ticket.gate]
             while tally.free(ticket) < 0 and tally.yielding:
-                self._take_back(tally.yielding[-1])
+                self.tallies.take_back(tally.yielding[-1])
             tally.admit(ticket)
             self.changes.update(ticket, mode="", check_at=None, rank=-entry.priority)
         self.tracker.slots.admit(entry)
 
-    def _continue_later(
-        self,
-        gates: Gates,
-        heads: dict[str, list[int]],
-        entered: dict[str, list[Entry]],
-        stalled: set[str],
-    ) -> None:
-        for name, ticket in gates.items():
-            tally = self.tallies[name]
-            if tally.read_up_to is None:
-                continue
-            # Jobs that are withheld or locked have timers of their own.
-            is_held_up = not entered[name] and (
-                name in stalled or self.tracker.withheld.issuperset(heads[name])
-            )
-            if tally.free(ticket) > 0 and not is_held_up:
-                self.changes.touch(ticket)
-                if not tally.has_served:
-                    stalled.add(name)
-            elif tally.has_served and tally.waits_for_claims(ticket):
-                self.changes.touch(ticket)
-
 
 def _is_kept(ticket: Ticket) -> bool:
+    """Return whether a blocked job keeps this slot, because it was overtaken here."""
     return (ticket.mode, ticket.state) == (OVERTAKEN, HOLDING)
