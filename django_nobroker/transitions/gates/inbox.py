@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.models import Q
@@ -109,46 +109,109 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
         announce(connection, names)
 
 
+class _Before(NamedTuple):
+    """The columns of a job before an operator changes it."""
+
+    pk: int
+    queue: str
+    state: str
+    is_blocked_time: bool
+    fence: int
+    leased_at: datetime | None
+    lease_expires_at: datetime | None
+
+
+class _After(NamedTuple):
+    """The columns of a job after the change. The defaults describe a deleted job."""
+
+    state: str | None = None
+    is_blocked_time: bool = False
+
+
+class _Effect(NamedTuple):
+    """What has to be written because a job has changed."""
+
+    job: _Before
+    # The state of the event that tells the next round.
+    event: Ticket.State
+    # If the change took the job from a worker: until when it may still run, and keeps its keys.
+    running_until: datetime | None
+    # Whether to make its due time a blocked time (True), a real one (False), or leave it (None).
+    block: bool | None
+
+
 def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked: list[int]) -> int:
     """Return `change(locked)`, a cancel, requeue, edit or delete, which then bypasses no gate."""
-    if not (ids := [pk for pk in locked if gated[pk]]):
+    ids = [pk for pk in locked if gated[pk]]
+    if not ids:
         return change(locked)
-    connection = connections[alias]
-    dialect, jobs = sql.dialect(connection), Job.objects.using(alias).all()
+    dialect = sql.dialect(connections[alias])
+    jobs = Job.objects.using(alias).all()
     if dialect.has_single_writer:
         # SQLite may refuse a transaction that reads before it writes.
         dialect.update(jobs, ids, {"gated": True})
     rows = dialect.with_ids(jobs, ids).annotate(is_blocked_time=_IS_BLOCKED_TIME)
-    columns = ("pk", "queue", "state", "is_blocked_time", "fence", "leased_at", "lease_expires_at")
-    before = list(rows.values_list(*columns))
+    before = [_Before(*row) for row in rows.values_list(*_Before._fields)]
     count = change(locked)
-    after = {pk: rest for pk, *rest in rows.values_list("pk", "state", "is_blocked_time")}
-    ready = [pk for pk, (state, _) in after.items() if state == State.READY]
+    after = {pk: _After(*row) for pk, *row in rows.values_list("pk", *_After._fields)}
+    ready = [pk for pk, job in after.items() if job.state == State.READY]
     with_gates = _with_tickets(alias, ready, Ticket.STAGES)
-    events, revocations, revoked = defaultdict(list), [], {}
-    # The jobs whose due time has to be made a blocked time (True), or a real one again (False).
-    shifted = defaultdict(list)
-    for pk, _, old, was_blocked, fence, leased_at, lease_end in before:
-        new, is_blocked = after.get(pk, (None, False))
-        state = _event_state(old, new)
-        if lease_end is not None and new != State.LEASED:
-            # With a time in the past, no round reserves the keys a second time.
-            revocations.append(_event(pk, state, reserved_until=leased_at or EARLIEST))
-            revoked[pk] = fence, lease_end
-        else:
-            events[state].append(pk)
-        was_admitted = old == State.READY and not was_blocked
-        if (block := pk in with_gates and not was_admitted) != is_blocked:
-            shifted[block].append(pk)
-    for block, some in shifted.items():
-        _shift(alias, some, block=block)
-    for state, some in events.items():
-        # With a gate of their own, so that a million of them don't delay the events of workers.
-        sql.insert_events(dialect, connection, some, state, "operator")
-    Ticket.objects.using(alias).bulk_create(revocations)
-    reservations.reserve(alias, revoked)
-    announce(connection, {row[1] for row in before})
+    effects = [
+        _effect(job, after.get(job.pk, _After()), waits_at_gates=job.pk in with_gates)
+        for job in before
+    ]
+    _write_due_times(alias, effects)
+    _write_events(alias, effects)
+    _write_revocations(alias, effects)
+    announce(connections[alias], {job.queue for job in before})
     return count
+
+
+def _effect(old: _Before, new: _After, *, waits_at_gates: bool) -> _Effect:
+    """Return the effect of a change to one job. It sends no query."""
+    # A job that was admitted has passed its gates, and needn't pass them again.
+    was_admitted = old.state == State.READY and not old.is_blocked_time
+    must_be_blocked = waits_at_gates and not was_admitted
+    return _Effect(
+        job=old,
+        event=_event_state(old.state, new.state),
+        running_until=None if new.state == State.LEASED else old.lease_expires_at,
+        block=None if must_be_blocked == new.is_blocked_time else must_be_blocked,
+    )
+
+
+def _write_due_times(alias: str, effects: list[_Effect]) -> None:
+    ids_by_direction = defaultdict(list)
+    for effect in effects:
+        if effect.block is not None:
+            ids_by_direction[effect.block].append(effect.job.pk)
+    for block, ids in ids_by_direction.items():
+        _shift(alias, ids, block=block)
+
+
+def _write_events(alias: str, effects: list[_Effect]) -> None:
+    """Report the jobs that no worker has lost."""
+    connection = connections[alias]
+    ids_by_state = defaultdict(list)
+    for effect in effects:
+        if effect.running_until is None:
+            ids_by_state[effect.event].append(effect.job.pk)
+    for state, ids in ids_by_state.items():
+        # With a gate of their own, so that a million of them don't delay the events of workers.
+        sql.insert_events(sql.dialect(connection), connection, ids, state, "operator")
+
+
+def _write_revocations(alias: str, effects: list[_Effect]) -> None:
+    """Report the jobs that were taken from a worker, and reserve their keys."""
+    events = []
+    leases = {}
+    for job, state, running_until, _ in effects:
+        if running_until is not None:
+            # With a time in the past, no round reserves the keys a second time.
+            events.append(_event(job.pk, state, reserved_until=job.leased_at or EARLIEST))
+            leases[job.pk] = (job.fence, running_until)
+    Ticket.objects.using(alias).bulk_create(events)
+    reservations.reserve(alias, leases)
 
 
 def _event_state(old: str, new: str | None) -> Ticket.State:
