@@ -125,7 +125,10 @@ class Tracker:
         self.members.correct(entry, events)
         if not (stages := entry.of_kind(*Ticket.STAGES)):
             return
-        self._clear_checks(entry, stages, has_events=bool(events))
+        self._refresh_columns(entry, stages, has_events=bool(events))
+        # This reads the timers, so it comes before they are cleared.
+        self._touch_gates(entry, stages, has_events=bool(events))
+        self._clear_timers(entry, stages)
         running_until = self._running_until(entry, events)
         for ticket in entry.of_kind(*Ticket.PER_JOB):
             self._correct_stage(entry, ticket, running_until)
@@ -145,21 +148,30 @@ class Tracker:
             if entry.state is None or is_spent or ticket.is_for_task:
                 self.changes.delete(ticket)
 
-    def _clear_checks(self, entry: Entry, stages: list[Ticket], *, has_events: bool) -> None:
+    def _refresh_columns(self, entry: Entry, stages: list[Ticket], *, has_events: bool) -> None:
+        """Update what the tickets of a job have copied from its row."""
+        for ticket in stages:
+            is_unique = ticket.kind == Kind.UNIQUE
+            if entry.state in UNFINISHED and (ticket.is_slot or is_unique):
+                self.changes.update(ticket, queue=entry.queue)
+            if is_unique and (has_events or entry.state != State.READY):
+                # It may have started since it took the key.
+                self.changes.update(ticket, due_at=None)
+
+    def _touch_gates(self, entry: Entry, stages: list[Ticket], *, has_events: bool) -> None:
         """Have this round look at the gates that a change to a job may concern."""
         is_new = has_events or not entry.is_blocked or any(map(self.changes.is_due, stages))
         for ticket in stages:
-            if entry.state in UNFINISHED and (ticket.is_slot or ticket.kind == Kind.UNIQUE):
-                self.changes.update(ticket, queue=entry.queue)
-            if ticket.kind == Kind.UNIQUE and (has_events or entry.state != State.READY):
-                # It may have started since it took the key.
-                self.changes.update(ticket, due_at=None)
             # The holder of a unique key may have to give way if it cannot run now.
             may_yield = has_events and ticket.kind == Kind.UNIQUE and entry.state == State.READY
             # The job may have been locked when its key was made smaller.
             may_exceed = entry.is_admitted and ticket.is_slot and self.changes.is_due(ticket)
             if may_yield or may_exceed or (is_new and ticket.state == WAITING):
                 self.changes.touch(ticket)
+
+    def _clear_timers(self, entry: Entry, stages: list[Ticket]) -> None:
+        """Clear the timers that are due, and all timers of a job that no longer waits."""
+        for ticket in stages:
             if self.changes.is_due(ticket) or entry.state != State.READY:
                 self.changes.update(ticket, check_at=None)
 
