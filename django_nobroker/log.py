@@ -8,16 +8,32 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 from weakref import WeakSet, ref
-
-if TYPE_CHECKING:
-    from .worker.claimed import ClaimedJob
 
 __all__ = ["JobFilter", "JobLogHandler"]
 
+
+class Claim(Protocol):
+    """What logging needs of the worker's `ClaimedJob`."""
+
+    # A Job. Importing the model, even for its type, would make an import cycle.
+    job: Any
+
+    @property
+    def log_buffer(self) -> object | None:
+        """Where the job's log goes, or None once its run has ended."""
+
+    @property
+    def log_attributes(self) -> dict[str, object]:
+        """The job's attributes for a log record."""
+
+    def append_to_log(self, timestamp: float, level: int, message: str) -> None:
+        """Add a line to the job's log."""
+
+
 # A weak reference, because a thread or a callback may keep the context long after the job.
-current: ContextVar[ref[ClaimedJob] | None] = ContextVar("nobroker_job", default=None)
+current: ContextVar[ref[Claim] | None] = ContextVar("nobroker_job", default=None)
 _OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
 _TASK_LOGGERS = ("django.tasks", "django_tasks")
 _handlers: WeakSet[JobLogHandler] = WeakSet()
@@ -79,10 +95,13 @@ class JobFilter(logging.Filter):
         return True
 
 
-def running_claim() -> ClaimedJob | None:
+def running_claim() -> Claim | None:
     """Return the claimed job that the caller's context belongs to, unless its run has ended."""
-    claimed = reference() if (reference := current.get()) else None
-    return None if claimed is None or claimed.log_buffer is None else claimed
+    reference = current.get()
+    claimed = reference() if reference else None
+    if claimed is None or claimed.log_buffer is None:
+        return None
+    return claimed
 
 
 def _is_new(record: logging.LogRecord, seen: WeakSet[logging.LogRecord]) -> bool:
