@@ -11,6 +11,7 @@ from typing import Any
 
 from ..clock import monotonic
 from ..models import Job
+from ..output.logs import about
 from ..output.texts import received_redactor
 from ..values import log_lines
 from ..values.log_lines import Line, Lines
@@ -20,6 +21,39 @@ MAX_UNSAVED = 32 * 1024 * 1024
 OVERHEAD = 600
 # The fields of an AttemptLog.
 Row = dict[str, Any]
+
+
+class LoggedRun:
+    """The logging of a `ClaimedJob`. It is a base class so that a silent job allocates nothing."""
+
+    job: Job
+    # Where its log goes, or None once the run has ended. The first line creates the log.
+    log_buffer: LogBuffer | None = None
+    _log: RunLog | None = None
+
+    @property
+    def log_attributes(self) -> dict[str, object]:
+        """The job's attributes for a log record."""
+        return about(self.job)
+
+    def append_to_log(self, timestamp: float, level: int, message: str) -> None:
+        """Add a line to the job's log, unless the run has ended. Thread-safe."""
+        if (buffer := self.log_buffer) is None or buffer.is_inherited:
+            return
+        with buffer.lock:
+            if self._log is None:
+                log = RunLog(self.job, buffer)
+                # The lock is reentrant: a finalizer or signal handler may have logged meanwhile.
+                self._log = self._log or log
+        # If the run has ended meanwhile, `close_log` may have missed this log.
+        if self.log_buffer is not None:
+            self._log.append(timestamp, level, message)
+
+    def close_log(self, *, keep: bool) -> None:
+        """Accept no further lines, and have the log saved if `keep` is true."""
+        self.log_buffer = None
+        if self._log is not None:
+            self._log.close(keep=keep)
 
 
 class RunLog:

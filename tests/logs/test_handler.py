@@ -72,7 +72,7 @@ class HandlerTests(Quiet, TestCase):
         self.assertIsNone(kept[1]())
 
     def test_only_a_run_with_lines_creates_a_log(self):
-        with mock.patch("django_nobroker.worker.claimed.RunLog", wraps=RunLog) as create:
+        with mock.patch("django_nobroker.worker.job_logs.RunLog", wraps=RunLog) as create:
             ran(lambda job: None)
             create.assert_not_called()
             ran(lambda job: [logger.info(text) for text in "ab"])
