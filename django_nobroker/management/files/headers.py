@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from enum import Enum, auto
+from itertools import starmap
+from typing import NamedTuple
 
 from .columns import NUMBERS
 from .vocabulary import is_common, is_rarely_a_value
@@ -43,35 +45,105 @@ class HeaderKind(Enum):
     DATA = auto()
 
 
+class Column(NamedTuple):
+    """A cell of the row in question, and the values below it that aren't missing."""
+
+    name: str
+    values: Sequence[str]
+
+
+class Table(NamedTuple):
+    """The columns whose cell in that row isn't empty."""
+
+    columns: Sequence[Column]
+    # Those whose name is neither expected nor a common name of a column.
+    unknown: Sequence[Column]
+
+
+class Rule(NamedTuple):
+    """A verdict on a row, and when it applies."""
+
+    applies: Callable[[Table], bool]
+    kind: HeaderKind
+    # A file that this rule decides, with " / " between its rows.
+    example: str
+
+
+# The first rule that applies decides.
+RULES = (
+    Rule(
+        lambda table: any(starmap(_is_data, table.unknown)),
+        HeaderKind.DATA,
+        "ann@example.com / bob@example.com",
+    ),
+    Rule(
+        lambda table: not table.unknown,
+        HeaderKind.HEADER,
+        "name,city / Ann,Oslo",
+    ),
+    Rule(
+        lambda table: any(starmap(_has_another_kind, table.columns)),
+        HeaderKind.HEADER,
+        "Wingspan / 31 / 45",
+    ),
+    Rule(
+        lambda table: any(starmap(_stands_out, table.columns)),
+        HeaderKind.PLAUSIBLE,
+        "Bird / Owl / Owl / Owl / Jay / Jay / Jay",
+    ),
+    Rule(
+        lambda table: _is_spelled_differently(table.columns),
+        HeaderKind.PLAUSIBLE,
+        "bird / Owl / Jay",
+    ),
+    Rule(
+        lambda table: _repeats_a_value(table.unknown, table.columns),
+        HeaderKind.DATA,
+        "Owl / Jay / Owl",
+    ),
+    Rule(
+        lambda table: any(starmap(_is_like_values, table.unknown)),
+        HeaderKind.DATA,
+        "Acme Ltd / Initech Ltd / Globex Ltd",
+    ),
+    Rule(
+        lambda table: _capitals_are_codes(table.unknown),
+        HeaderKind.DATA,
+        "NOK / EUR / USD / CHF",
+    ),
+    Rule(
+        lambda table: all(starmap(_is_plain, table.unknown)),
+        HeaderKind.PLAUSIBLE,
+        "Bird / Owl / Jay",
+    ),
+)
+
+
 def judge(
     row: Sequence[str], below: Sequence[Sequence[str]], expected: Container[str] = ()
 ) -> HeaderKind:
     """Return whether a row is the header of the rows below, which have the same width."""
-    columns = [
-        (name, [value for value in values if not MISSING.fullmatch(value)])
-        for name, *values in zip(row, *below, strict=True)
-        if name
-    ]
-    unknown = [
-        (name, values) for name, values in columns if not (name in expected or is_common(name))
-    ]
-    if any(_is_data(name, values) for name, values in unknown):
-        return HeaderKind.DATA
-    if not unknown or any(_has_another_kind(name, values) for name, values in columns):
-        return HeaderKind.HEADER
-    if any(_stands_out(name, values) for name, values in columns):
-        return HeaderKind.PLAUSIBLE
-    if _is_spelled_differently(columns):
-        return HeaderKind.PLAUSIBLE
-    cells = {value.casefold() for _, values in columns for value in values}
-    if any(name.casefold() in cells or _is_like_values(name, values) for name, values in unknown):
-        return HeaderKind.DATA
-    # Names in capitals, such as "CCY,DESK", are not all like the codes below them.
-    capitals = [(name, values) for name, values in unknown if name.isupper()]
-    if capitals and all(_is_code(name, values) for name, values in capitals):
-        return HeaderKind.DATA
-    is_plain = all(_is_plain(name, values) for name, values in unknown)
-    return HeaderKind.PLAUSIBLE if is_plain else HeaderKind.DATA
+    table = table_of(row, below, expected)
+    for rule in RULES:
+        if rule.applies(table):
+            return rule.kind
+    return HeaderKind.DATA
+
+
+def table_of(
+    row: Sequence[str], below: Sequence[Sequence[str]], expected: Container[str] = ()
+) -> Table:
+    """Return the columns that the rules look at."""
+    columns = []
+    unknown = []
+    for name, *values in zip(row, *below, strict=True):
+        if not name:
+            continue
+        column = Column(name, [value for value in values if not MISSING.fullmatch(value)])
+        columns.append(column)
+        if name not in expected and not is_common(name):
+            unknown.append(column)
+    return Table(columns, unknown)
 
 
 def is_typed(text: str) -> bool:
@@ -94,6 +166,11 @@ def _is_data(name: str, values: Sequence[str]) -> bool:
     return _without_digits(name) in map(_without_digits, values)
 
 
+def _repeats_a_value(unknown: Sequence[Column], columns: Sequence[Column]) -> bool:
+    cells = {value.casefold() for column in columns for value in column.values}
+    return any(column.name.casefold() in cells for column in unknown)
+
+
 def _is_like_values(name: str, values: Sequence[str]) -> bool:
     """Return whether there is evidence that plain words are the first value of their column."""
     words = {*name.casefold().split()}
@@ -103,6 +180,12 @@ def _is_like_values(name: str, values: Sequence[str]) -> bool:
         return True
     column = [name, *values]
     return len({*values}) >= MIN_SORTED and column == sorted(column, key=str.casefold)
+
+
+def _capitals_are_codes(columns: Sequence[Column]) -> bool:
+    # Names in capitals, such as "CCY,DESK", are not all like the codes below them.
+    capitals = [column for column in columns if column.name.isupper()]
+    return bool(capitals) and all(starmap(_is_code, capitals))
 
 
 def _is_code(name: str, values: Sequence[str]) -> bool:
@@ -137,7 +220,7 @@ def _stands_out(name: str, values: Sequence[str]) -> bool:
     return name.isalpha() and len(values) >= MIN_VALUES and not any(map(str.isalpha, values))
 
 
-def _is_spelled_differently(columns: Sequence[tuple[str, Sequence[str]]]) -> bool:
+def _is_spelled_differently(columns: Sequence[Column]) -> bool:
     names = [name for name, _ in columns]
     if all(map(PLACEHOLDER.fullmatch, names)):
         return True
