@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from copy import copy
+from dataclasses import dataclass
 from typing import Any
 
 from django.contrib import admin
@@ -43,7 +44,7 @@ from ..operations import CANCEL, DISCARD, RETRY
 from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
 from . import actions, exporting, filters, scanning
-from .actions import Sample, plan_in
+from .actions import Plan, Sample, plan_in
 from .filters import ROW, JobFilter
 from .scanning import DEPTH
 from .searching import Coverage, ListSearch
@@ -51,6 +52,7 @@ from .toolbar import Toolbar
 
 # The actions that give way to a site-wide one of the same name. Our pages depend on the others.
 REPLACED_BY_SITE = ("export_csv", "priority")
+PAGES_OF_CAUSES = ("nobroker_deadletter_groups", "nobroker_job_failing")
 
 
 class JobListAdmin(BaseAdmin):
@@ -222,10 +224,46 @@ class PlainList:
         self.read = pages.read
 
 
+@dataclass(frozen=True)
+class Selection:
+    """What a request asks of a list, apart from its filters and its search."""
+
+    # The name of the action to run, or "" to show the list.
+    action: str
+    # The IDs that are ticked for that action, or None if it is for the whole list.
+    ticked: Sequence[str] | None
+    # The jobs that the user has confirmed, if this is a later step of an action.
+    plan: Plan | None
+    # Whether it is for a page of causes, which has its own limits.
+    is_grouped: bool
+    # Whether the scan limit is lifted, and whether the link of a row did that, not the user.
+    is_full_scan: bool
+    is_depth_from_row: bool
+
+    @classmethod
+    def of(cls, request: HttpRequest) -> Selection:
+        """Parse a request."""
+        action = request.POST.get("action", "")
+        ticked = None
+        if action and request.POST.get("select_across") != "1":
+            ticked = request.POST.getlist(ACTION_CHECKBOX_NAME)
+        match = request.resolver_match
+        return cls(
+            action=action,
+            ticked=ticked,
+            plan=plan_in(request),
+            is_grouped=match is not None and match.url_name in PAGES_OF_CAUSES,
+            is_full_scan=scanning.is_full_scan(request),
+            is_depth_from_row=DEPTH in request.GET.get(ROW, "").split("."),
+        )
+
+
 class JobList(ChangeList):
     """A ChangeList that scans only the newest jobs where no index applies."""
 
     model_admin: JobListAdmin
+
+    # The outcome of `get_queryset`, which the toolbar, the actions and the templates read.
 
     # Whether the scan limit was reached.
     is_cut = False
@@ -241,26 +279,19 @@ class JobList(ChangeList):
     suggestions: Sequence[str] = ()
     _found: Any = None
 
+    def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
+        # Django's constructor runs the list's queries, which need this.
+        self.selection = Selection.of(request)
+        super().__init__(request, *args, **kwargs)
+
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
         # Django asks again for an action, which also needs to know how complete the answer is.
         if self._found is None:
             # An export must find the jobs that its question counted, however long that takes.
-            is_export = request.POST.get("action") in exporting.SUFFIXES
+            is_export = self.selection.action in exporting.SUFFIXES
             self.until = math.inf if is_export else monotonic() + scanning.READ_SECONDS
-            found = super().get_queryset(request, exclude_parameters)
-            cause = next((one for one in self._filters() if isinstance(one, filters.ByCause)), None)
-            if self._word:
-                self.search = WordSearch(found.db, self._word, sees_secrets(request))
-                self.suggestions = self.search.suggestions(
-                    cells.task_or_handler(task, queue)
-                    for queue, task, _error in filters.newest_names(request, self.model_admin)
-                )
-                found = self._search(request, found, self.search)
-            elif not self.model_admin.counts_all or (
-                self._needs_scan() and not cause and not _is_grouped(request)
-            ):
-                found = self._in_scan_window(request, found)
-            self._found = self._with_cause(request, found, cause) if cause else found
+            filtered = super().get_queryset(request, exclude_parameters)
+            self._found = self._narrowed(request, filtered)
         return self._found.all()
 
     def get_filters(self, request: HttpRequest) -> Any:
@@ -300,7 +331,7 @@ class JobList(ChangeList):
         return {}
 
     def get_results(self, request: HttpRequest) -> None:
-        if request.POST.get("action") or _is_grouped(request):
+        if self.selection.action or self.selection.is_grouped:
             # Another page is rendered, so skip the list's queries.
             self.queryset = self.queryset.none()
         super().get_results(request)
@@ -388,11 +419,29 @@ class JobList(ChangeList):
         """Return whether an active filter has no index and needs a scan."""
         return any(spec.value() is not None and not spec.by_index for spec in self._filters())
 
+    def _narrowed(self, request: HttpRequest, found: Any) -> Any:
+        """Apply what Django's filters leave to the list: the search, scan limit and cause."""
+        cause = next((spec for spec in self._filters() if isinstance(spec, filters.ByCause)), None)
+        has_own_limits = cause is not None or self.selection.is_grouped
+        if self._word:
+            self.search = WordSearch(found.db, self._word, sees_secrets(request))
+            self.suggestions = self.search.suggestions(
+                cells.task_or_handler(task, queue)
+                for queue, task, _error in filters.newest_names(request, self.model_admin)
+            )
+            found = self._search(request, found, self.search)
+        elif not self.model_admin.counts_all or (self._needs_scan() and not has_own_limits):
+            found = self._in_scan_window(request, found)
+        if cause is not None:
+            found = self._with_cause(found, cause)
+        return found
+
     def _search(self, request: HttpRequest, found: Any, wanted: WordSearch) -> Any:
         """Keep the jobs that match the search, and note its coverage."""
         if wanted.is_too_long:
             return found.filter(Among([]))
-        if (plan := plan_in(request)) and plan.ids:
+        plan = self.selection.plan
+        if plan and plan.ids:
             return found.filter(Among(plan.ids))
         # In the order of an index, which `get_ordering` avoids for the few matches.
         near = self._in_scan_window(
@@ -400,50 +449,50 @@ class JobList(ChangeList):
         )
         matches, self.coverage = ListSearch(
             wanted=wanted,
-            most=self._most_searched(request),
+            most=self._most_searched(),
             until=self.until,
             with_attempts=self.searches_attempts,
-            with_tracebacks=not self._is_id_search(request),
-            is_grouped=_is_grouped(request),
+            with_tracebacks=not self._is_id_search(),
+            is_grouped=self.selection.is_grouped,
             has_cause="cause" in self.params,
         ).run(found, near)
         self.is_cut |= self.coverage.is_cut
         return found.filter(matches)
 
-    def _is_id_search(self, request: HttpRequest) -> bool:
+    def _is_id_search(self) -> bool:
         """Return whether the search is for a job's ID, and so needn't read tracebacks."""
         # A row must search as its page did, even if its link lifts the scan limit.
-        added_by_row = request.GET.get(ROW, "").split(".")
-        if scanning.is_full_scan(request) and DEPTH not in added_by_row:
+        if self.selection.is_full_scan and not self.selection.is_depth_from_row:
             return False
         # A shorter number is more likely to be a status or an errno.
         pk = whole_number_in(self._word) or 0
         return pk >= 1000 and self.root_queryset.filter(pk=pk).exists()
 
-    def _most_searched(self, request: HttpRequest) -> int:
+    def _most_searched(self) -> int:
         """Return how many jobs a search reads as they are shown."""
-        if scanning.is_full_scan(request):
+        if self.selection.is_full_scan:
             return scanning.MOST_MASKED
         if self.params.get("state") in (Status.RETRYING, FAILING):
             # Search every listed retry, so that a row's action finds only the jobs it counts.
             return scanning.LOOKED_THROUGH
         return causes.SAMPLE if self.model_admin.counts_all else scanning.MASKED
 
-    def _with_cause(self, request: HttpRequest, found: Any, cause: filters.ByCause) -> Any:
+    def _with_cause(self, found: Any, cause: filters.ByCause) -> Any:
         """Keep the jobs that have the cause, of a sample or of those in an action's next step."""
         if cause.is_outdated:
             self.is_outdated = True
             return found.none()
+        selection = self.selection
         most: int | None = causes.SAMPLE
-        is_whole_list = not request.POST.get("action") or request.POST.get("select_across") == "1"
-        if not is_whole_list:
-            found = found.filter(pk__in=request.POST.getlist(ACTION_CHECKBOX_NAME))
-        if plan := plan_in(request):
+        if selection.ticked is not None:
+            found = found.filter(pk__in=selection.ticked)
+        if plan := selection.plan:
             left = plan.narrowed(found).filter(pk__gt=plan.after).order_by("pk")
             ids = list(left.values_list("pk", flat=True)[: causes.SAMPLE + 1])
         else:
             ids = causes.shuffled(found.order_by().values_list("pk", flat=True))
-            most = most if is_whole_list and not scanning.is_full_scan(request) else None
+            if selection.ticked is not None or selection.is_full_scan:
+                most = None
         read = cause.select(found.db, ids, most, self.until)
         if len(read) < len(ids):
             self.sample = Sample(found, len(ids), len(read), max(read))
@@ -451,10 +500,10 @@ class JobList(ChangeList):
 
     def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:
         """Restrict the queryset to the scan window."""
-        if plan := plan_in(request):
+        if plan := self.selection.plan:
             # The window may have moved since the user saw the list.
             return plan.narrowed(found)
-        if scanning.is_full_scan(request) or self._is_about_one_thing():
+        if self.selection.is_full_scan or self._is_about_one_thing():
             return found
         scope: Any = self.root_queryset
         for spec in self._filters():
@@ -471,9 +520,3 @@ class JobList(ChangeList):
 
 def _is_built_in(action: Any) -> bool:
     return getattr(action, "__module__", None) in (actions.__name__, exporting.__name__)
-
-
-def _is_grouped(request: HttpRequest) -> bool:
-    """Return whether the request is for a page of causes, which has its own limits."""
-    match = request.resolver_match
-    return bool(match and match.url_name in {"nobroker_deadletter_groups", "nobroker_job_failing"})
