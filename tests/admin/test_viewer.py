@@ -134,7 +134,6 @@ class PermissionTests(Quiet, TestCase):
             with self.subTest(path):
                 self.assertFalse(self.post(path, FORM, self.only())[1])
 
-    @tag("exhaustive")
     def test_each_url_that_changes_something_needs_its_own_permission(self):
         seen = set()
         for name, action, path in self.urls():

@@ -1,0 +1,3 @@
+"""Tests of the benchmarks. A change to the package rarely needs them."""
+
+TAGS = {"exhaustive"}

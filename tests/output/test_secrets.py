@@ -87,7 +87,6 @@ class EveryOutputTests(TransactionTestCase):
             for task in (samples.charge, samples.charge_async):
                 task.enqueue(outcome, f"{CANARY}-positional", api_key=f"{CANARY}-keyword")
 
-    @tag("exhaustive")
     def test_secrets_appear_in_no_output(self):
         self.enqueue()
         self.assert_clean(self.worker_outputs() | self.admin_outputs() | self.command_outputs())
@@ -96,7 +95,6 @@ class EveryOutputTests(TransactionTestCase):
         for job in Job.objects.exclude(task="", state="done"):
             self.assertIn(CANARY, job.last_error or job.result)
 
-    @tag("exhaustive")
     def test_secret_in_any_place_appears_in_no_output(self):
         for include_html in (True, False):
             Job.objects.all().delete()

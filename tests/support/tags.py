@@ -27,7 +27,7 @@ def tags_of(test):
     tags = {*getattr(test, "tags", ()), *getattr(method, "tags", ())}
     for name in accumulate(type(test).__module__.split("."), "{}.{}".format):
         own = set(getattr(sys.modules.get(name), "TAGS", ()))
-        if unknown := own - JOB_TAGS.keys():
+        if unknown := own - JOB_TAGS.keys() - {"exhaustive"}:
             raise LookupError(f"{name} has tags that no job selects: {sorted(unknown)}")
         tags |= own
     # A test that starts programs or inspects the driver can differ without sending a query itself.
