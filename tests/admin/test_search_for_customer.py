@@ -1,10 +1,12 @@
 """A search for one customer lists no other, because people act on all the jobs that it lists."""
 
 import json
+import re
 from random import Random
 from unittest import mock
 
 from django.contrib.auth.models import User
+from django.db import connection
 
 from django_nobroker import task
 from django_nobroker.admin.changelist import scanning
@@ -54,6 +56,38 @@ class CustomerTests(PageTestCase):
         call(error='File "a.py", line 4242, in f\nb.py:4242', error_class="lib4242.Error")
         Attempt.objects.create(job_id=call(), fence=1, number=1, message="No order 42421")
         self.assert_finds(ids, "4242", "#4242", "charge 4242", "charge(4242)")
+
+    def test_name_and_value_find_the_value_as_a_string(self):
+        acme = call(tenant="acme")
+        numbers = [call(customer_id=42), call(customer_id="42")]
+        for other in ("acme-eu", "acme inc", "the acme"):
+            call(tenant=other)
+        call(old_tenant="acme", customer_id="420")
+        self.assertEqual(self.found("tenant=acme"), {acme})
+        self.assertEqual(self.found("customer_id=42"), set(numbers))
+        call(error="No quota for shop='oslo-2'")
+        self.assert_finds([call(error="No quota for shop='oslo'")], "shop=oslo")
+
+    def test_confirmation_shows_jobs_from_both_ends_without_their_secrets(self):
+        ids = [call(f"customer{number}x", token="hunter2hunter2") for number in range(30)]
+        self.log_in_with("view_job", "cancel_job")
+        for action in ("cancel", "export"):
+            data = {"action": action, "index": 0, "select_across": 1, "_selected_action": ids[0]}
+            question = self.client.post(JOBS, data)
+            shown = {int(number) for number in re.findall(r"customer(\d+)x", question.text)}
+            self.assertEqual(shown, {*range(5), *range(25, 30)})
+            self.assertContains(question, "Check these examples")
+            self.assertNotContains(question, "hunter2")
+
+    def test_search_that_mysql_gives_up_on_selects_nothing(self):
+        if connection.vendor != "mysql" or connection.mysql_is_mariadb:
+            self.skipTest("only MySQL limits the time of a pattern")
+        job = call(error="-1," * 20_000)
+        page = self.client.get(JOBS, {"q": "1"})
+        self.assertContains(page, "The search failed")
+        self.assertEqual(self.listed(page), set())
+        data = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": job}
+        self.assertNotContains(self.client.post(f"{JOBS}?q=1", data, follow=True), "I’m sure")
 
     def test_part_of_a_date_or_time_is_no_number(self):
         call("2026-12-31 12:12:12", "31/12/2026", "12/31/2026", "2026/12/31", "31.12.2026")

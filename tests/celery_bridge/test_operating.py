@@ -41,6 +41,15 @@ class AdminTests(BridgeMixin, TestCase):
         self.assertEqual((states(), result.state), (["done"], "SUCCESS"))
         self.assertEqual(calls, ["call", "ConnectionError", "service is up", "call", "success"])
 
+    def test_search_for_a_number_ignores_the_envelope(self):
+        self.client.force_login(staff("view_job", "unmask_job", name="root"))
+        for customer in (0, 2, 8, 17):
+            self.task("echo").delay(customer)
+        for job in Job.objects.all():
+            query = {"q": f"echo({job.payload['args'][0]})"}
+            found = self.client.get(reverse("admin:nobroker_job_changelist"), query)
+            self.assertEqual([row.pk for row in found.context["cl"].result_list], [job.pk])
+
     def test_arguments_need_the_unmask_permission(self):
         log_in = self.task("shop.log-in")
         first = log_in.si("annabel", password="hunter2").set(headers={"link": "/reset/1"})

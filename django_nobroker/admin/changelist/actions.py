@@ -53,7 +53,7 @@ SALT = "django_nobroker.admin.plans"
 # Up to this many jobs are listed in a plan; a larger one repeats its search at each step.
 MOST_IDS = 50_000
 
-# A confirmation lists up to N jobs, or else the N largest groups.
+# A confirmation lists up to N jobs. If there are more, it also lists the N largest groups.
 MAX_LISTED = 10
 
 
@@ -245,17 +245,32 @@ def coverage(pages: Any, request: HttpRequest) -> dict[str, Any]:
     return {"whole_list": pages.current_list(request)} if is_whole else {}
 
 
-def listed(pages: Any, request: HttpRequest, jobs: Any, count: int) -> dict[str, Any]:
-    """Return the jobs that a confirmation names: all of a few, or one that only its ID matched."""
-    cl, is_few = pages.current_list(request), count <= MAX_LISTED
-    if is_few:
+def listed(
+    pages: Any, request: HttpRequest, jobs: Any, count: int, *, lists_all: bool = True
+) -> dict[str, Any]:
+    """Return the jobs that a confirmation shows: all of a few, or some from both ends.
+
+    No search can know which number is the customer's, so a person has to see what it has found.
+    """
+    cl = pages.current_list(request)
+    lists_all = lists_all and count <= MAX_LISTED
+    if lists_all:
         found = cl.read(request, jobs[:MAX_LISTED])
-    elif cl.search and cl.search.pk:
-        found = [job for job in cl.read(request, jobs.filter(pk=cl.search.pk)) if job.match_note]
     else:
-        found = []
+        ends = _at_both_ends(jobs)
+        # A job that only its ID has matched is the most likely surprise.
+        by_id = [cl.search.pk] if cl.search and cl.search.pk else []
+        shown = cl.read(request, jobs.filter(pk__in=ends + by_id).order_by("-pk"))
+        found = [job for job in shown if job.pk in ends or job.match_note]
     rows = [(pages.job(job), pages.work(job), job.error_class.rpartition(".")[2]) for job in found]
-    return {"listed_jobs": rows, "lists_all": is_few}
+    return {"listed_jobs": rows, "lists_all": lists_all}
+
+
+def _at_both_ends(jobs: Any) -> list[int]:
+    """Return the IDs of the oldest and the newest jobs."""
+    ids = jobs.values_list("pk", flat=True)
+    half = MAX_LISTED // 2
+    return [*ids.order_by("pk")[:half], *ids.order_by("-pk")[:half]]
 
 
 def _eligible(jobs: Any, operation: Operation) -> Any:
@@ -300,7 +315,7 @@ def _question(
         "is_estimate": plan.is_estimate,
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
         **_period(plan, jobs),
-        **({} if plan.is_estimate else listed(pages, request, plan.narrowed(jobs), plan.count)),
+        **listed(pages, request, plan.narrowed(jobs), plan.count, lists_all=not plan.is_estimate),
         "summary": operation.note(plan.narrowed(jobs)),
         "form": form,
         "causes_url": _causes_url(pages, request),

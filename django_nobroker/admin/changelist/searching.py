@@ -25,6 +25,8 @@ class Coverage:
     # For a page of causes: the finish time and the ID of the oldest job that was read.
     oldest_read: tuple[Any, int] | None = None
     skips_tracebacks: bool = False
+    # Whether the database gave up on the search, which then selects no job.
+    has_failed: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +46,12 @@ class ListSearch:
 
     def run(self, jobs: Any, window: Any) -> tuple[Q, Coverage]:
         """Return the condition for the matches among `jobs`. `window` has the newest of them."""
+        try:
+            return self._run(jobs, window)
+        except text_search.SearchFailed:
+            return Q(Among([])), Coverage(has_failed=True)
+
+    def _run(self, jobs: Any, window: Any) -> tuple[Q, Coverage]:
         wanted = self.wanted
         named = wanted.by_index(jobs, with_attempts=self.with_attempts, until=self.until)
         ends = dict(window.values_list("pk", "finished_at")[: self.most + 1])

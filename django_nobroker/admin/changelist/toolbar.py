@@ -97,6 +97,11 @@ class Toolbar(NamedTuple):
         """Why the search or a time filter cannot match any job, or ""."""
         if self.cl.search and self.cl.search.is_too_long:
             return _("The search is too long. Enter up to %s characters.") % number(MOST_CHARACTERS)
+        if self.cl.coverage.has_failed:
+            return _(
+                "The search failed because it took the database too long, so no job is selected. "
+                "Add a filter, or search for other words."
+            )
         for names in (FINISHED, FAILED):
             times = self._times(names)
             for text in times.values():

@@ -13,6 +13,8 @@ from functools import cached_property
 
 # A word with a digit, an address, or a name with a value. A date may be the start of a time.
 _IDENTIFIER = re.compile(r"(?!\d{4}-\d\d-\d\d(t[\d:]*)?$).*[0-9@=]")
+# A name with a value that has no quotes. It also finds that value as a whole string.
+_PAIR = re.compile(r"""(?P<name>\w+)=(?P<value>[^"']+)""")
 _HEX = "[0-9a-f]"
 # Not \w: it differs between the databases, and Chinese has no spaces around a number.
 _LETTER = "[0-9a-z]"
@@ -48,10 +50,19 @@ class Term:
         """Whether it matters what surrounds the text."""
         return bool(self.before or self.after)
 
+    @property
+    def required(self) -> str:
+        """The part of the text that every match contains."""
+        pair = _PAIR.fullmatch(self.text) if self.is_whole else None
+        return pair["value"] if pair else self.text
+
     def pattern(self, form: str) -> str:
         """Return the regular expression for one lowercase spelling of the text."""
         # Arguments are shown with double quotes, and most errors have single ones.
         rest = re.sub("[\"']", "[\"']", re.escape(form[1:]))
+        if pair := _PAIR.fullmatch(form):
+            name, value = re.escape(pair["name"][1:]), re.escape(pair["value"])
+            rest = f"(?:{rest}|{name}=[\"']{value}[\"'])"
         # The lookbehinds come last, or MySQL times out on a long list of numbers.
         return f"{re.escape(form[:1])}(?={rest}{self.after}){self.before}"
 

@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import Any
 
 from django.apps import apps
-from django.db import connections
+from django.db import DatabaseError, connections
 from django.db.models import Count, F, OuterRef, Q, Subquery, Value
-from django.db.models.functions import Lower
+from django.db.models.functions import Coalesce, Lower, NullIf, StrIndex, Substr
 from django.db.models.lookups import Contains, EndsWith, Exact, IRegex, IsNull, StartsWith
 
 from ... import conf, sql
@@ -33,6 +33,12 @@ MOST_MATCHES = 10_000
 MOST_BYTES = 64 * 1024
 # `first_matches` searches N jobs at a time.
 STEP = 1000
+# In the payload of a Celery job, the message's envelope starts with this, after the arguments.
+_ENVELOPE = '"celery":{"content-encoding"'
+
+
+class SearchFailed(Exception):
+    """The database gave up on a pattern, so it is unknown which jobs match."""
 
 
 def cleaned(text: str) -> str:
@@ -82,9 +88,17 @@ def has_unmasked_text(term: Term, *, with_attempts: bool) -> Q:
     found = Q(last_error__isnull=False) & _short("last_error") & _contains("last_error", term)
     # Stored JSON escapes non-ASCII characters, and has no space after a key.
     for form in {term.text, json.dumps(term.text)[1:-1], term.text.replace('": ', '":')}:
-        found |= _short("payload_text") & _contains("payload_text", replace(term, text=form))
+        found |= _short("payload_text") & _in_payload(replace(term, text=form))
     if with_attempts:
         found |= has_attempt(_contains("error_class", term) | _contains("message", term))
+    return found
+
+
+def _in_payload(term: Term) -> Q:
+    found = _contains("payload_text", term)
+    if term.is_whole and term.text.isdecimal():
+        # Every envelope has the same small numbers, such as the 8 of "utf-8".
+        found &= _contains("before_envelope", term)
     return found
 
 
@@ -101,11 +115,22 @@ def is_about(name: str, key: str) -> Q:
 
 
 def scan(jobs: JobQuerySet, condition: Q) -> Q:
-    """Test these jobs for an expensive condition, and return a cheap one for those that meet it."""
+    """Test these jobs for an expensive condition, and return a cheap one for those that meet it.
+
+    Raises SearchFailed.
+    """
     sizes = {f"{name}_bytes": sql.Bytes(name) for name in ("last_error", "payload_text")}
-    matches = jobs.alias(**sizes).filter(condition).values_list("pk", flat=True)
+    envelope_start = NullIf(StrIndex("payload_text", Value(_ENVELOPE)), 0)
+    before_envelope = Substr("payload_text", 1, Coalesce(envelope_start, MOST_BYTES))
+    jobs = jobs.alias(**sizes, before_envelope=before_envelope)
+    matches = jobs.filter(condition).values_list("pk", flat=True)
+    try:
+        ids = list(matches[: MOST_MATCHES + 1])
+    except DatabaseError as error:
+        if sql.dialect(connections[jobs.db]).is_pattern_too_costly(error):
+            raise SearchFailed from error
+        raise
     # A subquery only for a full scan: combined with `named`, it makes MariaDB read every job.
-    ids = list(matches[: MOST_MATCHES + 1])
     return Q(Among(ids)) if len(ids) <= MOST_MATCHES else Q(pk__in=matches.order_by())
 
 
@@ -194,7 +219,7 @@ def is_named(path: str | None, word: str) -> bool:
 
 def _contains(name: str, term: Term) -> Q:
     # Not icontains: MySQL compares these columns byte for byte.
-    found = Q(Contains(Lower(name), Lower(Value(term.text))))
+    found = Q(Contains(Lower(name), Lower(Value(term.required))))
     if term.is_whole:
         # Not Regex, which compares bytes instead of characters on MariaDB.
         found &= Q(IRegex(Lower(name), term.pattern(term.text.lower())))

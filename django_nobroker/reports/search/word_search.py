@@ -192,7 +192,10 @@ class WordSearch:
         if not (shown := self.read(list(unclear))):
             return []
         jobs = self._jobs(shown)
-        direct = jobs.filter(self.by_text(jobs, shown, with_attempts=False))
+        try:
+            direct = jobs.filter(self.by_text(jobs, shown, with_attempts=False))
+        except text_search.SearchFailed:
+            return []
         return [unclear[pk] for pk in shown.keys() - set(direct.values_list("pk", flat=True))]
 
     def suggestions(self, paths: Iterable[str]) -> list[str]:
