@@ -208,10 +208,12 @@ class BatchAdmin(BaseAdmin):
         [batch] = batches.summarize(
             databases.current(), [record], with_secrets=sees_secrets(request)
         )
+        retries_cancelled = State.CANCELLED in action.for_members
         context = {
             "title": batch.title,
             "question": action.question,
             "summary": batches.describe(batch.counts),
+            "caution": action.like.note(self._batch(record.pk).jobs) if retries_cancelled else "",
             "explanation": action.explanation,
             "loses": action.like.loses,
             "fields": [(name, "yes") for name in ("confirmed", *{"from_list"} & {*request.POST})],

@@ -17,8 +17,8 @@ from django.utils.translation import gettext_lazy as _
 from .. import transitions
 from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Job, JobQuerySet, State
 from ..reports.figures import about, counted, number
+from ..reports.jobs.cancellations import count_cancelled
 from ..reports.jobs.states import status_of
-from ..transitions.operate import cancelled_while_scheduled
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
@@ -138,14 +138,21 @@ class Operation:
         return text % params
 
 
-def _kept_times(jobs: JobQuerySet) -> str:
+def _retry_note(jobs: JobQuerySet) -> str:
     text = ngettext_lazy(
         "%(count)s cancelled job keeps its scheduled time. To start it sooner, use “Run now”.",
         "%(count)s cancelled jobs keep their scheduled times. To start them sooner, use “Run now”.",
         "number",
     )
-    count = cancelled_while_scheduled(jobs).count()
-    return counted(text, count) if count else ""
+    cancelled = count_cancelled(jobs)
+    sentences = cancelled.cautions()
+    if cancelled.scheduled:
+        sentences.append(counted(text, cancelled.scheduled))
+    return " ".join(sentences)
+
+
+def _restart_note(jobs: JobQuerySet) -> str:
+    return " ".join(count_cancelled(jobs).cautions())
 
 
 RETRY = Operation(
@@ -153,7 +160,7 @@ RETRY = Operation(
     permission="retry_job",
     states=(State.DEAD, State.CANCELLED),
     run=partial(transitions.requeue, keep_times=True),
-    note=_kept_times,
+    note=_retry_note,
     stepper=transitions.requeue_for,
     label=_("Retry"),
     became=_("ready, attempts reset"),
@@ -180,6 +187,7 @@ RESTART = Operation(
     permission="retry_job",
     states=RETRY.states,
     run=transitions.restart,
+    note=_restart_note,
     label=_("Restart from the beginning"),
     became=_("ready, attempts reset, checkpoints deleted"),
     done=RETRY.done,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import sys
 from argparse import ArgumentParser
@@ -130,6 +131,19 @@ class Verb(BaseCommand):
             f"There are more {what} than the {self.options['limit']:,} listed. "
             "Raise --limit to see them."
         )
+
+    def command_line(self, *args: str) -> str:
+        """Return another verb and its arguments for a shell, for the same project and database."""
+        program = ["manage.py"]
+        if self._is_program:
+            # The interpreter, its options, and the script or module.
+            program = sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]
+        shared = [
+            f"--{name}={self.options[name]}"
+            for name in ("database", "settings", "pythonpath")
+            if self.options.get(name)
+        ]
+        return shlex.join([*program, "nobroker", *args, *shared])
 
     def print_table(
         self,

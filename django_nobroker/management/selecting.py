@@ -22,6 +22,7 @@ from .base import Verb, cell, counted
 from .database import BAD_USAGE
 
 FILTERS = ("queue", "task", "error", "like", "batch", "subject")
+PERIOD = ("since", "before")
 # A hint names up to N tasks or subjects.
 MOST_SUGGESTED = 5
 
@@ -111,7 +112,8 @@ def chosen_jobs(
     if not _given(options):
         raise CommandError("Specify job IDs, keys or filters.", returncode=BAD_USAGE)
     warn_of_unknown(verb, alias, options["queue"])
-    jobs = select(verb, alias, options, state=state)
+    period = {name: options.get(name) for name in PERIOD}
+    jobs = select(verb, alias, options, state=state, **period)
     if names := options["jobs"]:
         jobs = jobs.filter(pk__in=selection.named(alias, names, options["queue"]))
     return jobs
@@ -142,7 +144,7 @@ def ended_by_now(jobs: JobQuerySet, options: dict[str, Any]) -> Q:
 
 
 def _given(options: dict[str, Any]) -> set[str]:
-    names = ("jobs", "state", *FILTERS)
+    names = ("jobs", "state", *FILTERS, *PERIOD)
     return {name for name in names if options.get(name) not in (None, [], ())}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,12 @@ def gates_of(batch: Batch) -> set[str]:
     """Return the gates at which jobs wait for a batch, or for any of its members."""
     of_members = Q(InIds("job", batch.tickets.values("job")))
     return {batch.gate} | _gates_behind(batch.alias, of_members, but=batch.gate)
+
+
+def gates_after(jobs: JobQuerySet) -> set[str]:
+    """Return the gates at which other jobs wait for these."""
+    parents = jobs.filter(gated=True).order_by().values("pk")
+    return _gates_behind(jobs.db, Q(InIds("job", parents)))
 
 
 def _gates_behind(alias: str, of_jobs: Q, but: str = "") -> set[str]:
@@ -74,19 +81,38 @@ def cancel(batch: Batch, withholding: Withholding, *, terminate: bool = False) -
     return count
 
 
-def revive(alias: str, gates: Collection[str], *, of_cancelled_batches: bool = True) -> int:
+def cancelled_since(alias: str, gates: Collection[str], since: datetime) -> set[int]:
+    """Return the IDs of the jobs behind these gates that a dependency has cancelled since then."""
+    found: set[int] = set()
+    for ids in downstream(alias, gates):
+        jobs = _cancelled_by_dependency(alias, ids).filter(finished_at__gte=since)
+        found.update(jobs.values_list("pk", flat=True))
+    return found
+
+
+def _cancelled_by_dependency(alias: str, ids: Collection[int]) -> JobQuerySet:
+    jobs = _with_ids(alias, ids)
+    return jobs.filter(state=State.CANCELLED, error_class=members.DEPENDENCY_CANCELLED)
+
+
+def revive(
+    alias: str,
+    gates: Collection[str],
+    *,
+    of_cancelled_batches: bool = True,
+    among: set[int] | None = None,
+) -> int:
     """Requeue the jobs behind these gates that a dependency cancelled; return how many.
 
     Those that depend on a job that is still cancelled stay as they are. Unless
-    `of_cancelled_batches`, so do those that were cancelled together with a batch.
+    `of_cancelled_batches`, so do those that were cancelled together with a batch. `among` limits
+    the change to these IDs.
     """
     count, has_left = 0, True
     while has_left:
         before, has_left = count, False
         for ids in downstream(alias, gates):
-            jobs = _with_ids(alias, ids).filter(
-                state=State.CANCELLED, error_class=members.DEPENDENCY_CANCELLED
-            )
+            jobs = _cancelled_by_dependency(alias, ids if among is None else among & set(ids))
             if not of_cancelled_batches:
                 jobs = jobs.exclude(last_error__contains=_BATCH_CANCELLED)
             found = list(jobs.values_list("pk", flat=True))

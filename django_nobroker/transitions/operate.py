@@ -135,12 +135,12 @@ def requeue(
     return make_ready(jobs, due, on_progress or tell, keep_times=keep_times)
 
 
-def cancelled_while_scheduled(jobs: JobQuerySet) -> JobQuerySet:
-    """Return the cancelled jobs whose time has yet to come, unless that is only a backoff."""
-    later = jobs.filter(state=State.CANCELLED, attempts=0, unknown_since=None)
+def cancelled_before_its_time() -> Q:
+    """Return the condition for cancelled jobs that aren't due yet, except for a backoff."""
+    is_later = Q(state=State.CANCELLED, attempts=0, unknown_since=None, available_at__gt=Now())
     # A suspended job may have been sent its message since. If not, it suspends itself again.
     has_steps = Exists(Step.objects.filter(job=OuterRef("pk")))
-    return later.filter(Q(started_at=None) | ~has_steps, available_at__gt=Now())
+    return is_later & (Q(started_at=None) | ~has_steps)
 
 
 def make_ready(
@@ -193,7 +193,8 @@ def _reset(jobs: JobQuerySet, ids: list[int], *, due: Any, keep_times: bool) -> 
     if dialect.has_single_writer:
         # SQLite may refuse a transaction that reads before it writes.
         dialect.update(jobs, ids, {"state": F("state")})
-    kept = list(cancelled_while_scheduled(dialect.with_ids(jobs, ids)).values_list("pk", flat=True))
+    scheduled = dialect.with_ids(jobs, ids).filter(cancelled_before_its_time())
+    kept = list(scheduled.values_list("pk", flat=True))
     count = dialect.update(jobs, kept, {**values, "available_at": Greatest("available_at", due)})
     return count + dialect.update(jobs, sorted({*ids} - {*kept}), values)
 

@@ -193,7 +193,9 @@ def run_now(alias: str, name: str) -> Job | None:
 def run_unsaved(alias: str, schedule: Schedule) -> Job:
     """Enqueue one job for an entry of PERIODIC that no worker has stored yet."""
     load_tasks([schedule])
-    return enqueue_text(alias, schedule.payload_text, _enqueue_options(schedule, _now(alias)))
+    return enqueue_text(
+        alias, schedule.payload_text, _enqueue_options(schedule, database_time(alias))
+    )
 
 
 def pause_schedule(alias: str, name: str, *, by: str = "") -> bool:
@@ -223,7 +225,7 @@ def skip_missed(alias: str) -> None:
 
 def add_schedule(alias: str, name: str, columns: Columns) -> None:
     """Write a schedule, which begins with its next slot; raise IntegrityError if there is one."""
-    _planned(_now(alias), name=name, **columns).save(using=alias, force_insert=True)
+    _planned(database_time(alias), name=name, **columns).save(using=alias, force_insert=True)
 
 
 def put_schedule(alias: str, name: str, columns: Columns) -> None:
@@ -245,7 +247,7 @@ def put_schedule(alias: str, name: str, columns: Columns) -> None:
             change_schedule(stored, columns)
 
     # SQLite's clock is that of this process.
-    now = _now(alias) if may_read else datetime.now(UTC)
+    now = database_time(alias) if may_read else datetime.now(UTC)
     retry_on_conflict(alias, write)
 
 
@@ -276,7 +278,7 @@ def change_schedule(schedule: Schedule, columns: Mapping[str, Any]) -> bool:
         return True
     if schedule.paused_at is None and not changed.keys().isdisjoint(TIMES):
         times = Schedule(**{name: columns.get(name, getattr(schedule, name)) for name in TIMES})
-        changed["next_at"] = times.times.after(_now(_database(schedule)))
+        changed["next_at"] = times.times.after(database_time(_database(schedule)))
     return _change(schedule, **changed)
 
 
@@ -374,7 +376,7 @@ def _replace(alias: str, wanted: Wanted) -> None:
     schedules.filter(from_settings=True).exclude(pk__in=[*wanted.schedules]).delete()
     # Locked, so that no slot is taken before the change.
     found = schedules.select_for_update().in_bulk([*wanted.schedules])
-    new, now = [], _now(alias)
+    new, now = [], database_time(alias)
     for name, columns in sorted(wanted.schedules.items()):
         if columns is None:
             continue
@@ -442,7 +444,7 @@ def _limit_lock_wait(alias: str) -> None:
     sql.dialect(connections[alias]).limit_lock_wait(connections[alias])
 
 
-def _now(alias: str) -> datetime:
+def database_time(alias: str) -> datetime:
     """Return the time of the database."""
     # An aggregate returns a row even if the table is empty.
     found = PeriodicSetting.objects.using(alias).aggregate(now=Coalesce(Max(Now()), Now()))

@@ -3,8 +3,9 @@
 from datetime import UTC, datetime, timedelta
 from io import StringIO
 
-from django_nobroker import Batch, Job, Limit, Queue, send, task
+from django_nobroker import Batch, Job, Limit, Queue, Unique, send, task
 from django_nobroker.testing import run_due
+from tests.gates.base import admit, elapse
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.support.commands import as_json, nobroker
 from tests.support.work import Quiet
@@ -66,6 +67,24 @@ class UndoTests(Quiet, PageTestCase):
         self.assertEqual(self.days(), [])
         self.confirm(self.ask())
         self.assertEqual(self.days(), [0, 30])
+
+    def test_questions_count_the_jobs_that_may_run_twice_or_late(self):
+        batch = Batch()
+        for payload in (1, 2):
+            Queue().enqueue(payload, batch=batch)
+        Queue().lease(2)
+        for _ in range(2):
+            Queue().enqueue(3, unique=Unique())
+        Queue().enqueue(4, expires=1, limit=Limit(1))
+        elapse(5)
+        admit()
+        Queue().jobs.cancel()
+        page = self.client.get(f"/admin/nobroker/batchrecord/{batch.id}/change/")
+        self.assertContains(self.press(page, "Resume"), "2 jobs may have started")
+        question = self.ask()
+        for text in ("2 jobs may have started", "1 job was merged", "1 job had expired"):
+            self.assertContains(question, text)
+        self.assertContains(self.confirm(question), "5 jobs are ready again")
 
     def test_backoff_is_not_kept(self):
         Queue().enqueue(1)

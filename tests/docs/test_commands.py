@@ -21,13 +21,23 @@ from django_nobroker.models import WorkerProcess
 from .pages import page, pages
 
 REFERENCE = "docs/reference/commands.md"
-FILTERS = "`-q`, `--queue`, `--task`, `--error`, `--like`, `--batch`, `--subject`"
 MANAGE = re.compile(r"manage\.py (nobroker(?:_\w+)?)\b(.*)")
 RUNTESTS = re.compile(r"python3 runtests\.py(.*)")
 
 
 def command_names():
     return [module.name for module in pkgutil.iter_modules(commands.__path__)]
+
+
+def own_verbs():
+    """Return the verbs that aren't aliases of other commands, by name."""
+    return {name: verb for name, verb in found().items() if isinstance(verb, base.Verb)}
+
+
+def options_in(text):
+    """Return the options with which the rows of tables and the items of lists start."""
+    starts = re.findall(r"^\| (.*?) \||^- (`-.*?):", text, re.MULTILINE)
+    return {option for start in starts for option in re.findall(r"`(--?[a-z-]+)`", "".join(start))}
 
 
 def parser_of(name):
@@ -82,7 +92,8 @@ class CommandLineTests(SimpleTestCase):
 class ReferenceTests(SimpleTestCase):
     def test_every_command_has_a_section_and_every_section_a_command(self):
         headings = [h.strip("`") for h in page(REFERENCE).headings if h.startswith("`")]
-        self.assertCountEqual(headings, command_names())
+        verbs = [f"nobroker {name}" for name in own_verbs()]
+        self.assertCountEqual(headings, command_names() + verbs)
 
     def test_every_option_is_described_and_exists(self):
         for name in command_names():
@@ -96,24 +107,22 @@ class ReferenceTests(SimpleTestCase):
             self.assertEqual(described, existing - {"--database"}, name)
 
     def described_options(self, name):
-        section = page(REFERENCE).section(f"`{name}`")
-        rows = [line for line in section.split("\n") if line.startswith("| `-")]
-        return {word for row in rows for word in re.findall(r"`(--?[a-z-]+)", row.split("|")[1])}
+        return options_in(page(REFERENCE).section(f"`{name}`").partition("\n###")[0])
 
     def test_every_verb_is_described_with_its_options(self):
-        lines = page(REFERENCE).section("`nobroker`").partition("\n###")[0].split("\n")
-        rows = [line for line in lines if line.startswith("| `")]
-        common = {"--database", "--json"}
-        for name, verb in found().items():
+        reference = page(REFERENCE)
+        for name, verb in own_verbs().items():
             parser = BaseCommand().create_parser("manage.py", name)
             verb.add_arguments(parser)
             existing = {o for action in own_actions(parser) for o in action.option_strings}
-            [row] = [row for row in rows if f"`{name}`" in row.split(" | ")[0]]
+            section = reference.section(f"`nobroker {name}`")
+            described = options_in(section)
+            if "\n| Filters" in section:
+                described |= options_in(reference.section("Choosing jobs"))
+            if name == "enqueue":
+                described |= options_in(reference.section("Files"))
             with self.subTest(verb=name):
-                if isinstance(verb, base.Verb):
-                    options = row.split(" | ")[2].replace("filters", FILTERS)
-                    described = set(re.findall(r"`(--?[a-z-]+)`", options))
-                    self.assertEqual(described, existing - common)
+                self.assertEqual(described, existing - {"--database", "--json"})
 
     def test_every_default_is_right(self):
         section = page(REFERENCE).section("`nobroker_work`")

@@ -4,10 +4,10 @@ import re
 import shlex
 import sys
 from datetime import timedelta
+from io import StringIO
 from types import ModuleType
 from unittest import mock
 
-from django.core.management import CommandError
 from django.test import TestCase
 from django.utils import timezone
 
@@ -15,7 +15,6 @@ from django_nobroker import Job, Queue
 from django_nobroker.management.base import Verb
 from django_nobroker.testing import run_due
 from tests.support.commands import nobroker
-from tests.support.reports import count_attempts
 from tests.support.work import Quiet
 
 from .pages import page
@@ -28,6 +27,9 @@ def charge(order=0): pass
 
 @task
 def newsletter(): pass
+
+@task(queue_name="reports")
+def report(): pass
 """
 
 
@@ -49,16 +51,11 @@ class IncidentGuideTests(Quiet, TestCase):
         self.addCleanup(sys.modules.pop, "shop.tasks")
         exec(SHOP, vars(shop))
         self.charge, self.newsletter, self.queue = shop.charge, shop.newsletter, Queue()
+        self.report = shop.report
         self.enterContext(mock.patch.object(Verb, "ask"))
 
     def leased(self):
         return [job.task.removeprefix("shop.tasks.") for job in self.queue.lease(10)]
-
-    def test_failing_task_fails_the_check(self):
-        follow("Get alerted")
-        count_attempts("shop.tasks.charge", failed=50, dead=50)
-        with self.assertRaises((CommandError, SystemExit)):
-            follow("Get alerted")
 
     def test_task_is_stopped_and_resumed_gradually(self):
         self.charge.enqueue_many([((), {})] * 5)
@@ -79,23 +76,23 @@ class IncidentGuideTests(Quiet, TestCase):
         later = self.charge.using(run_after=timezone.now() + timedelta(days=30))
         for customer in (42, 420):
             later.using(subject=f"shop.customer:{customer}").enqueue()
-        cancel, undo = commands("Cancel one customer's jobs")
-        nobroker(*cancel)
+        [cancel] = commands("Cancel many jobs")
+        nobroker(*cancel, stderr=(said := StringIO()))
         self.assertEqual(Job.objects.get(state="cancelled").subject, "shop.customer:42")
-        nobroker(*undo)
+        nobroker(*shlex.split(said.getvalue().partition("manage.py nobroker ")[2]))
         self.assertEqual(Job.objects.delayed().count(), 2)
 
     def test_task_runs_by_hand(self):
         follow("Run a task by hand")
         self.assertEqual(run_due().succeeded, 1)
 
-    def test_nothing_runs_during_maintenance(self):
+    def test_nothing_runs_in_a_paused_queue(self):
         self.charge.enqueue()
         runs = []
         for arguments in commands("Stop everything for maintenance"):
             nobroker(*arguments)
             runs.append(run_due().succeeded)
-        self.assertEqual(runs, [0, 0, 1])
+        self.assertEqual(runs, [0, 1])
 
     def test_retries_of_dead_jobs_stay_spread(self):
         self.charge.enqueue_many([((), {})] * 10)
@@ -103,15 +100,17 @@ class IncidentGuideTests(Quiet, TestCase):
         retrying = self.charge.enqueue()
         for job in self.queue.lease(11):
             self.queue.nack(job, error="503", delay=3600)
+        old = Job.objects.dead().first()
+        Job.objects.filter(pk=old.pk).update(finished_at="2026-01-29T00:00Z")
         follow("Retry after an outage")
-        self.assertFalse(Job.objects.filter(state="dead").exists())
+        self.assertEqual(Job.objects.dead().get(), old)
         self.assertTrue(Job.objects.due().filter(pk=retrying.id).exists())
         self.assertTrue(Job.objects.delayed().exists())
 
     def test_only_done_jobs_of_one_task_are_deleted(self):
-        self.newsletter.enqueue()
-        kept = [self.charge.enqueue().id]
+        self.report.enqueue()
+        kept = [self.charge.using(queue_name="reports").enqueue().id]
         run_due()
-        kept.append(self.newsletter.enqueue().id)
+        kept.append(self.report.enqueue().id)
         follow("Shrink the table")
         self.assertCountEqual([str(job.pk) for job in Job.objects.all()], kept)

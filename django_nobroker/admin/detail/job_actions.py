@@ -105,6 +105,7 @@ def _question(
     context = {
         **operation.asked(1),
         "title": title(job),
+        "summary": operation.note(Job.objects.using(job._state.db).filter(pk=job.pk)),
         "fields": [("state", job.state), ("confirmed", "yes")],
         "back": page.address_of(request, "change", job.pk),
     }

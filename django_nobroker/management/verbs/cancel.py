@@ -16,6 +16,7 @@ from django_nobroker.management.selecting import (
     chosen_jobs,
     whole_batch,
 )
+from django_nobroker.management.undoing import Cancellation
 from django_nobroker.models import UNFINISHED, Batch
 from django_nobroker.transitions import termination
 
@@ -26,7 +27,8 @@ class Command(Verb):
     help = (
         "Cancels waiting or running jobs by ID, key or filter. Without --terminate, a running "
         "synchronous job finishes, but its result is discarded. With --batch alone, the jobs that "
-        "wait for the batch are cancelled too."
+        "wait for the batch are cancelled too. After a cancellation by filters, it prints the "
+        "command that undoes it."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
@@ -39,10 +41,20 @@ class Command(Verb):
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
+        cancellation = Cancellation(self, alias)
+        try:
+            self._cancel(alias, options, cancellation)
+        except KeyboardInterrupt:
+            # Whoever presses Ctrl-C has probably just noticed a mistake.
+            cancellation.print_undo()
+            raise
+        cancellation.print_undo()
+
+    def _cancel(self, alias: str, options: dict[str, Any], cancellation: Cancellation) -> None:
         terminate = options["terminate"]
         if batch := whole_batch(alias, options):
             question = "Cancel the batch {} and all jobs that join it or wait for it?"
-            change = partial(Batch.cancel, terminate=terminate)
+            change = partial(cancellation.timed, Batch.cancel, terminate=terminate)
             change_batch(self, batch, change, question, "cancelled")
             return
         jobs = chosen_jobs(self, alias, options, state=options["state"])
@@ -54,5 +66,5 @@ class Command(Verb):
                 self.say(text, cancelled=0)
                 return
             self.warn(text)
-        cancel = partial(transitions.cancel, terminate=terminate)
+        cancel = partial(cancellation.timed, transitions.cancel, terminate=terminate)
         self.change_all(unfinished, cancel, "Cancel {}?", "cancelled", "job")

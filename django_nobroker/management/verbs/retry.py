@@ -7,8 +7,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from django.core.management.base import CommandError
+
 from django_nobroker import transitions
 from django_nobroker.management.base import Verb, counted
+from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.selecting import (
     add_filters,
     add_yes,
@@ -17,10 +20,11 @@ from django_nobroker.management.selecting import (
     ended_by_now,
     whole_batch,
 )
+from django_nobroker.management.undoing import undo, warn_of_left_out
 from django_nobroker.models import NOT_DUE, JobQuerySet, State
+from django_nobroker.reports.jobs.cancellations import count_cancelled
 from django_nobroker.reports.jobs.states import Status
 from django_nobroker.transitions import batches
-from django_nobroker.transitions.operate import cancelled_while_scheduled
 
 STATES = (Status.RETRYING, Status.SCHEDULED, Status.DEAD, Status.CANCELLED)
 
@@ -56,10 +60,15 @@ class Command(Verb):
         how.add_argument(
             "--keep-times",
             action="store_true",
-            help="Undo a cancellation: jobs that were scheduled go back to their times, and "
-            "waiting jobs are left alone. Changes the default state to cancelled.",
+            help="Undo a cancellation: jobs that were scheduled go back to their times. Jobs that "
+            "had started, were merged or had expired are left out, unless you pass their IDs. With "
+            "--since, their dependants are restored too. Changes the default state to cancelled.",
         )
         add_filters(parser)
+        parser.add_argument("--since", metavar="TIME", help="Only jobs that ended since this time.")
+        parser.add_argument(
+            "--before", metavar="TIME", help="Only jobs that ended before this time."
+        )
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
@@ -70,6 +79,12 @@ class Command(Verb):
             change_batch(self, batch, change, question, "retried")
             return
         state = options["state"] or (None if options["jobs"] else _default_state(options))
+        if state in (Status.RETRYING, Status.SCHEDULED) and (options["since"] or options["before"]):
+            raise CommandError(
+                f"--since and --before compare the time at which a job ended, but {state} jobs "
+                "haven't ended. Add --state dead, or --keep-times to undo a cancellation.",
+                returncode=BAD_USAGE,
+            )
         jobs = chosen_jobs(self, alias, options, state=state)
         if options["again"]:
             question = "Run {} again, from the beginning?"
@@ -77,29 +92,29 @@ class Command(Verb):
             self.change_all(done, transitions.rerun, question, "retried", "done job")
             return
         ended = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
-        if not options["keep_times"] and (early := cancelled_while_scheduled(jobs).count()):
-            self.warn(
-                f"{counted(early, 'cancelled job')} {'is' if early == 1 else 'are'} not due yet, "
-                "but will run now. To restore scheduled times instead, use --keep-times."
-            )
+        if options["keep_times"]:
+            undo(self, ended)
+            return
+        self._warn_of_cancelled(jobs)
         if options["restart"]:
             question = "Restart {} from the beginning, repeating all finished steps?"
             self.change_all(
                 ended, transitions.restart, question, "restarted", "dead or cancelled job"
             )
-        elif options["keep_times"]:
-            requeue = partial(transitions.requeue, keep_times=True)
-            self._retry(ended, requeue, "Requeue {}, keeping scheduled times?")
-        else:
-            eligible = jobs.exclude(state__in=[State.LEASED, State.DONE])
-            self._retry(eligible.exclude(~NOT_DUE, state=State.READY), retry, "Run {} now?")
+            return
+        eligible = jobs.exclude(state__in=[State.LEASED, State.DONE])
+        eligible = eligible.exclude(~NOT_DUE, state=State.READY)
+        self.change_all(eligible, retry, "Run {} now?", "retried", "job")
+        warn_of_left_out(self, eligible)
 
-    def _retry(self, eligible: JobQuerySet, change: Callable[..., int], question: str) -> None:
-        self.change_all(eligible, change, question, "retried", "job")
-        if left := eligible.filter(state=State.CANCELLED, gated=True).count():
+    def _warn_of_cancelled(self, jobs: JobQuerySet) -> None:
+        cancelled = count_cancelled(jobs)
+        for caution in cancelled.cautions():
+            self.warn(caution)
+        if early := cancelled.scheduled:
             self.warn(
-                f"Left out {counted(left)} waiting for a cancelled job. Retry or skip that job "
-                "first."
+                f"{counted(early, 'cancelled job')} {'is' if early == 1 else 'are'} not due yet, "
+                "but will run now. To restore scheduled times instead, use --keep-times."
             )
 
 

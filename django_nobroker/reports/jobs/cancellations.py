@@ -1,0 +1,67 @@
+"""Tells apart the cancelled jobs that a retry would run twice, too late or too early."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from django.db.models import Count, Q
+from django.utils.translation import ngettext_lazy
+
+from ...models import JobQuerySet, State
+from ...transitions.moves import EXPIRED as EXPIRED_COLUMNS
+from ...transitions.operate import cancelled_before_its_time
+from ..figures import counted
+
+EXPIRED_CLASS: str = EXPIRED_COLUMNS["error_class"]
+
+# A worker held the job when it was cancelled. A handler that has started usually finishes.
+HELD = Q(state=State.CANCELLED) & ~Q(leased_by="")
+# Nobody has cancelled these: another job does the work of a duplicate, and an expired job is late.
+MERGED = Q(state=State.CANCELLED, merged_into__isnull=False)
+EXPIRED = Q(state=State.CANCELLED, error_class=EXPIRED_CLASS)
+
+_HELD_TEXT = ngettext_lazy(
+    "%(count)s job may have started before it was cancelled, so it may run twice.",
+    "%(count)s jobs may have started before they were cancelled, so they may run twice.",
+    "number",
+)
+_MERGED_TEXT = ngettext_lazy(
+    "%(count)s job was merged into another one, so its work may be done twice.",
+    "%(count)s jobs were merged into others, so their work may be done twice.",
+    "number",
+)
+_EXPIRED_TEXT = ngettext_lazy(
+    "%(count)s job had expired, so it will run late.",
+    "%(count)s jobs had expired, so they will run late.",
+    "number",
+)
+
+
+class Cancelled(NamedTuple):
+    """The numbers of cancelled jobs in a selection that need a second thought before a retry."""
+
+    held: int
+    merged: int
+    expired: int
+    scheduled: int
+
+    def cautions(self) -> list[str]:
+        """Return a sentence for each kind of job that a retry may run twice or too late."""
+        texts = [
+            (_HELD_TEXT, self.held),
+            (_MERGED_TEXT, self.merged),
+            (_EXPIRED_TEXT, self.expired),
+        ]
+        return [counted(text, count) for text, count in texts if count]
+
+
+def count_cancelled(jobs: JobQuerySet) -> Cancelled:
+    """Count each kind in one query."""
+    cancelled = jobs.filter(state=State.CANCELLED).order_by()
+    counts = cancelled.aggregate(
+        held=Count("pk", filter=HELD),
+        merged=Count("pk", filter=MERGED),
+        expired=Count("pk", filter=EXPIRED),
+        scheduled=Count("pk", filter=cancelled_before_its_time()),
+    )
+    return Cancelled(**counts)

@@ -1,0 +1,237 @@
+"""`cancel` prints a command that restores exactly the jobs that it has stopped."""
+
+import io
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from datetime import timedelta
+from random import Random
+from unittest import mock, skipIf
+
+from django.test import TransactionTestCase, tag
+
+from django_nobroker import Batch, Job, Limit, Queue, Rate, Unique
+from django_nobroker.management import base
+from django_nobroker.models import Ticket
+from django_nobroker.transitions import expiry, operate
+from tests.gates.base import admit, elapse
+from tests.support.commands import VerbCase, as_json, nobroker
+from tests.support.processes import ROOT, alone, environment, finish, spawn
+
+TAGS = ["locks"]
+DAY = 24 * 60 * 60
+# A shell must leave all of this alone.
+SUBJECT = '-o\'brien & "co" $HOME `id` *'
+
+
+def warnings_of(*args):
+    nobroker(*args, "--yes", stderr=(said := io.StringIO()))
+    return said.getvalue()
+
+
+def printed_command(output):
+    """Return the arguments of the last command in a verb's output."""
+    words = shlex.split(re.findall(r"^  (.*)", output, re.MULTILINE)[-1])
+    return words[words.index("nobroker") + 1 :]
+
+
+def cancel(*filters):
+    """Cancel jobs, and return the arguments that undo it."""
+    # SQLite's clock counts milliseconds, and a person never acts within one.
+    time.sleep(0.002)
+    output = warnings_of("cancel", *filters)
+    time.sleep(0.002)
+    return printed_command(output)
+
+
+def state_of(job):
+    return Job.objects.get(pk=job.pk).state
+
+
+class UndoTests(VerbCase):
+    queue = Queue("mail")
+
+    def test_job_that_a_worker_held_stays_cancelled_until_it_is_named(self):
+        held = self.queue.enqueue(1)
+        waiting = self.queue.enqueue(2)
+        receipt = Queue("receipts").enqueue(3, after=held)
+        self.queue.lease_one()
+        undo = cancel("-q", "mail")
+        admit()
+        said = warnings_of(*undo)
+        self.assertRegex(said, rf"1 job that a worker held.*: {held.pk}\n")
+        self.assertIn("Left out 1 job waiting for a cancelled job", said)
+        jobs = [held, waiting, receipt]
+        self.assertEqual([*map(state_of, jobs)], ["cancelled", "ready", "cancelled"])
+        by_id = [str(held.pk) if word == "ID" else word for word in printed_command(said)]
+        self.assertIn("1 job may have started", warnings_of(*by_id))
+        self.assertEqual([*map(state_of, jobs)], ["ready"] * 3)
+
+    def test_merged_and_expired_jobs_run_only_if_they_are_named(self):
+        _, merged = [self.queue.enqueue(1, unique=Unique()) for _ in range(2)]
+        expired = self.queue.enqueue(2, expires=1, limit=Limit(1))
+        elapse(60)
+        admit()
+        undo = ("retry", "--keep-times", "-q", "mail")
+        said = warnings_of(*undo, "--error", "job")
+        self.assertRegex(said, "(?s)1 merged job.*1 expired job")
+        self.assertEqual([state_of(merged), state_of(expired)], ["cancelled", "cancelled"])
+        self.assertIn("1 job had expired", warnings_of(*undo, "--error", "JobExpired"))
+        self.assertEqual([state_of(merged), state_of(expired)], ["cancelled", "ready"])
+        self.assertIn("1 job was merged", warnings_of(*undo, str(merged.pk)))
+        self.assertEqual(state_of(merged), "ready")
+
+    def test_other_retries_select_such_jobs_and_warn(self):
+        for options in (["--state", "cancelled"], ["--state", "cancelled", "--restart"]):
+            self.queue.enqueue(1)
+            self.queue.cancel(self.queue.lease_one())
+            self.assertIn("1 job may have started", warnings_of("retry", *options))
+            self.assertEqual(self.queue.jobs.get().state, "ready")
+            self.queue.purge()
+
+    def test_batch_returns_with_the_dependants_of_its_done_members(self):
+        with Batch() as batch:
+            member = self.queue.enqueue(1, batch=batch)
+        dependants = [Queue("receipts").enqueue(2, after=parent) for parent in (member, batch)]
+        admit()
+        self.queue.ack(self.queue.lease_one())
+        undo = cancel("--batch", batch.id)
+        self.assertEqual([*map(state_of, dependants)], ["cancelled"] * 2)
+        self.assertEqual(as_json(*undo, "--yes"), {"retried": 2})
+
+    def test_interrupted_cancellation_and_undo_lose_nothing(self):
+        parents = self.queue.enqueue_many(range(3))
+        for parent in parents:
+            Queue("receipts").enqueue(1, after=parent)
+        said = io.StringIO()
+        # Ctrl-C is pressed during the first chunk.
+        self.enterContext(mock.patch.object(operate, "CHUNK", 2))
+        late = self.enterContext(mock.patch.object(base, "interruptions_late"))
+        late.return_value.__enter__.return_value = lambda: True
+        self.refused("cancel", "-q", "mail", "--yes", stderr=said, code=130)
+        admit()
+        self.assertEqual(Job.objects.filter(state="cancelled").count(), 4)
+        self.refused(*printed_command(said.getvalue()), "--yes", code=130)
+        self.assertEqual(Job.objects.filter(state="ready").count(), 6)
+
+    def test_no_undo_is_printed_for_named_jobs_or_for_none(self):
+        job = self.queue.enqueue(1)
+        self.assertEqual(warnings_of("cancel", str(job.pk)), "")
+        self.assertEqual(warnings_of("cancel", "-q", "mail"), "")
+
+    def test_period_selects_dead_jobs_but_is_refused_for_waiting_ones(self):
+        self.queue.enqueue(1, max_attempts=1)
+        self.queue.nack(self.queue.lease_one())
+        self.assertIn("--state dead", self.refused("retry", "--since", "2020-01-01"))
+        for option, count in (("--before", 0), ("--since", 1)):
+            retried = as_json("retry", "--state", "dead", option, "2020-01-01", "--yes")
+            self.assertEqual(retried, {"retried": count})
+
+
+class HistoryTests(VerbCase):
+    """Random sites with a past. Each job has its own queue, so that it can be leased by itself."""
+
+    def test_undo_restores_exactly_the_cancelled_jobs_at_their_times(self):
+        for seed in range(6):
+            with self.subTest(seed=seed):
+                Job.objects.all().delete()
+                Ticket.objects.all().delete()
+                self.random = Random(seed)
+                self.check_history()
+
+    def check_history(self):
+        kinds = [self.due, self.scheduled, self.chain, self.merged, self.expired, self.dead]
+        kinds += [self.done, self.cancelled, self.cancelled_chain]
+        for number, kind in enumerate(kinds + self.random.choices(kinds, k=12)):
+            subject = self.random.choice([SUBJECT, SUBJECT, "other"])
+            kind(Queue(f"queue{number}"), subject=subject)
+        self.due(Queue("last"), subject=SUBJECT)
+        admit()
+        before = self.snapshot()
+
+        undo = cancel(f"--subject={SUBJECT}")
+        admit()
+        self.assertFalse(Job.objects.filter(subject=SUBJECT, state="ready").exists())
+        replaced = self.cancelled_chain(Queue("later"), subject=SUBJECT)
+        admit()
+        warnings_of(*undo)
+        admit()
+        self.assertEqual(self.snapshot(), before | dict.fromkeys(replaced, ("cancelled", None)))
+
+    def snapshot(self):
+        """Return the state of each job and, if it is scheduled, its time to the second."""
+        rows = {}
+        for job in Job.objects.all():
+            wait = job.due_at - job.created_at
+            is_scheduled = job.state == "ready" and wait > timedelta(hours=1)
+            rows[job.pk] = job.state, round(wait.total_seconds()) if is_scheduled else None
+        return rows
+
+    def gates(self):
+        return self.random.choice(
+            [{}, {"limit": Limit(2, key="erp")}, {"rate": Rate(1, key="api")}]
+        )
+
+    def due(self, queue, **options):
+        queue.enqueue(1, **self.gates(), **options)
+
+    def scheduled(self, queue, **options):
+        queue.enqueue(1, delay=self.random.randint(1, 30) * DAY, **self.gates(), **options)
+
+    def chain(self, queue, **options):
+        """Only the first job has the subject."""
+        jobs = [queue.enqueue(0, **options)]
+        for _ in range(self.random.randint(1, 3)):
+            parents = self.random.sample(jobs, k=self.random.randint(1, len(jobs)))
+            jobs.append(queue.enqueue(1, after=parents))
+        return jobs
+
+    def merged(self, queue, **options):
+        for _ in range(3):
+            queue.enqueue(1, unique=Unique(), **options)
+        admit()
+        if self.random.random() < 0.5:
+            queue.ack(queue.lease_one())
+
+    def expired(self, queue, **options):
+        job = queue.enqueue(1, expires=DAY, **options)
+        Job.objects.filter(pk=job.pk).update(expires_at=job.created_at)
+        self.assertEqual(queue.lease(), [])
+        self.assertEqual(Job.objects.get(pk=job.pk).error_class, expiry.EXPIRED["error_class"])
+
+    def dead(self, queue, **options):
+        queue.enqueue(1, max_attempts=1, **options)
+        queue.nack(queue.lease_one())
+
+    def done(self, queue, **options):
+        queue.enqueue(1, **options)
+        queue.ack(queue.lease_one())
+
+    def cancelled(self, queue, **options):
+        queue.cancel(queue.enqueue(1, delay=DAY, **options))
+
+    def cancelled_chain(self, queue, **options):
+        jobs = self.chain(queue, **options)
+        queue.cancel(jobs[0])
+        return [job.pk for job in jobs]
+
+
+@alone
+@tag("any-database")
+@skipIf(os.name == "nt", "needs a POSIX shell")
+class ShellTests(TransactionTestCase):
+    def test_printed_command_runs_in_a_shell(self):
+        job = Queue().enqueue(1, subject=SUBJECT)
+        env = environment()
+        settings = f"--settings={env.pop('DJANGO_SETTINGS_MODULE')}"
+        arguments = ("nobroker", "cancel", f"--subject={SUBJECT}", "--yes", settings)
+        command = finish(spawn("-m", "django", *arguments, env=env)).splitlines()[-1]
+        self.assertEqual(shlex.split(command)[:3], [sys.executable, "-m", "django"])
+        self.assertEqual(state_of(job), "cancelled")
+        subprocess.run(
+            f"{command} --yes", shell=True, check=True, capture_output=True, cwd=ROOT, env=env
+        )
+        self.assertEqual(state_of(job), "ready")
