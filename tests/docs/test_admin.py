@@ -7,7 +7,7 @@ from django_nobroker.admin.changelist import scanning
 
 from .pages import DOCS, page, pages
 
-PAGE = "docs/how-to/admin.md"
+PAGE = "docs/reference/admin.md"
 
 
 class AdminPageTests(SimpleTestCase):
