@@ -87,6 +87,8 @@ async def enqueue_from_async_code() -> None:
     assert_type((await Batch().aprogress()).total, int)
     assert_type(await Batch.aabout("a"), list[Batch])
     assert_type(await Batch().acancel() + await Job.objects.filter(queue="a").acancel(), int)
+    # The Django plugin of mypy copies only real methods to a manager, not attributes.
+    assert_type(await Job.objects.acancel(), int)
     assert_type(await asend(result, "approval", True), int)
 
 
