@@ -140,7 +140,7 @@ def cancelled_before_its_time() -> Q:
     is_later = Q(state=State.CANCELLED, attempts=0, unknown_since=None, available_at__gt=Now())
     # A suspended job may have been sent its message since. If not, it suspends itself again.
     has_steps = Exists(Step.objects.filter(job=OuterRef("pk")))
-    return is_later & (Q(started_at=None) | ~has_steps)
+    return is_later & (Q(started_at=None) | Q(~has_steps))
 
 
 def make_ready(
