@@ -156,6 +156,20 @@ class RequestTests(TestCase):
         call_command("nobroker", "cancel", self.job.id, "--terminate", "--yes", stdout=StringIO())
         self.assertTrue(self.is_requested(self.job))
 
+    def test_admin_offers_to_stop_a_cancelled_job_while_its_worker_is_busy(self):
+        self.client.force_login(User.objects.create_superuser("ann"))
+        Job.objects.all().cancel()
+        page = reverse("admin:nobroker_job_change", args=[self.job.id])
+        stop = reverse("admin:nobroker_job_act", args=[self.job.id, "stop"])
+        WorkerProcess.objects.update_or_create(identity=self.job.leased_by, defaults={"running": 0})
+        self.assertNotContains(self.client.get(page), stop)
+        WorkerProcess.objects.update(running=1)
+        self.assertContains(self.client.get(page), stop)
+        response = self.client.post(stop, {"state": "cancelled", "confirmed": "yes"}, follow=True)
+        self.assertContains(response, "The job was told to stop.")
+        self.assertNotContains(response, stop)
+        self.assertTrue(self.is_requested(self.job))
+
     def test_admin_offers_it_for_running_jobs_only(self):
         self.client.force_login(User.objects.create_superuser("ann"))
         for job, count in ((self.job, 1), (self.waiting, 0)):

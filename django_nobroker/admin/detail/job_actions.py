@@ -13,13 +13,15 @@ from django.contrib.admin.models import DELETION
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...exceptions import NobrokerError
-from ...models import Job, State
+from ...models import Job, State, WorkerProcess
 from ...reports.access import may
 from ...reports.figures import counted
 from ...reports.jobs import steps
 from ...reports.jobs.states import status_of
+from ...transitions import termination
 from ..operations import (
     CANCEL,
     DISCARD,
@@ -35,9 +37,26 @@ from ..operations import (
 from ..pages import choose_again
 from .base import BaseJobPage, title
 
+# A job that was cancelled without being stopped may still take a worker's slot.
+STOP = Operation(
+    name="stop",
+    permission=TERMINATE.permission,
+    states=(State.CANCELLED,),
+    run=termination.request,
+    label=gettext_lazy("Stop"),
+    became=TERMINATE.became,
+    done=ngettext_lazy("The job was told to stop.", "%(count)s jobs were told to stop.", "number"),
+    question=ngettext_lazy("Stop the job?", "Stop %(count)s jobs?", "number"),
+    explanation=gettext_lazy(
+        "The job was cancelled while it ran. If it is still running, it is interrupted within "
+        "seconds, as at a time limit."
+    ),
+    loses=True,
+    refusal=gettext_lazy("Nothing was done because the job’s worker is gone."),
+)
 OPERATIONS = {
     each.name: each
-    for each in (RETRY, RESTART, RERUN, RUN_NOW, PRIORITY, SKIP, CANCEL, TERMINATE, DISCARD)
+    for each in (RETRY, RESTART, RERUN, RUN_NOW, PRIORITY, SKIP, CANCEL, TERMINATE, STOP, DISCARD)
 }
 
 
@@ -51,10 +70,18 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         if job.state in operation.states
         and may(request, operation.permission)
         and (operation is not TERMINATE or job.state == State.LEASED)
+        and (operation is not STOP or _may_still_run(job))
         and not (is_due and operation is RUN_NOW)
         and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
         and (operation is not SKIP or _is_skippable(job))
     ]
+
+
+def _may_still_run(job: Job) -> bool:
+    if not job.leased_by or termination.request_of(job):
+        return False
+    workers = WorkerProcess.objects.using(job._state.db)
+    return workers.filter(identity=job.leased_by, running__gt=0).exists()
 
 
 def _is_skippable(job: Job) -> bool:
