@@ -133,6 +133,10 @@ def _trace(job: Job, request: Request, continuation: Continuation) -> BaseExcept
         retry = outcome.retval
         job.is_retried_by_successor = retry.exc is not None or retry.__context__ is not None
         job.only_published = not job.is_retried_by_successor
+        if job.is_retried_by_successor:
+            # retry() accepts anything as `exc`.
+            causes = (retry.exc, retry.__context__, retry)
+            continuation.pass_on(next(each for each in causes if isinstance(each, BaseException)))
     # A failure with a runtime of zero is the tracer's own: it could not store the outcome.
     setattr(job, REPORTED, state != states.REJECTED and (state, runtime) != (states.FAILURE, 0))
     if state == states.FAILURE and runtime != 0 and sentry_has_integration():

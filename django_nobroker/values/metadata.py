@@ -6,11 +6,13 @@ Middleware owns every key but RESERVED, under which the queue keeps its own valu
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..exceptions import SerializationError
 from . import payloads
+from .arguments import CENTURY
 
 RESERVED = "nobroker"
 # Every claim loads the metadata, also for prefetched jobs.
@@ -22,6 +24,16 @@ UNMAILED = "unmailed"
 marks_unmailed: ContextVar[bool] = ContextVar("marks_unmailed", default=False)
 # The queue's own key for the gates that were passed to enqueue() or using(), which rerun() needs.
 GATES = "gates"
+# The queue's own key for a retry that Celery has published after an error; see `EarlierFailures`.
+FAILURES = "earlier_failures"
+
+
+class EarlierFailures(NamedTuple):
+    """How many jobs of one Celery call have failed in a row before this one."""
+
+    jobs: int = 0
+    # How long before this job's creation the first of them failed.
+    seconds: float = 0.0
 
 
 def encode(metadata: Mapping[str, Any], system: Mapping[str, Any] | None = None) -> str | None:
@@ -49,3 +61,12 @@ def decode(text: str | None, job: object) -> tuple[dict[str, Any], dict[str, Any
         raise SerializationError(f"metadata of {job} must be a JSON object; correct its row.")
     system = metadata.pop(RESERVED, None)
     return metadata, system if isinstance(system, dict) else {}
+
+
+def earlier_failures(text: str | None) -> EarlierFailures:
+    """Return the value of FAILURES in a column, or zeros if it is missing or invalid."""
+    if text and FAILURES in text:
+        with suppress(SerializationError, KeyError, TypeError, ValueError, OverflowError):
+            jobs, seconds = decode(text, "a job")[1][FAILURES]
+            return EarlierFailures(max(0, int(jobs)), min(max(0.0, float(seconds)), CENTURY))
+    return EarlierFailures()

@@ -16,13 +16,13 @@ from django_nobroker import Queue, transitions
 from django_nobroker.admin import JobAdmin, QueueControlAdmin, WorkerAdmin
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import DatabaseNotReady
-from django_nobroker.models import Job, Minute, TaskTotal, WorkerProcess
+from django_nobroker.models import Attempt, Job, Minute, TaskTotal, WorkerProcess
 from django_nobroker.reports.health import backlogs
 from django_nobroker.reports.statistics import stats
 from django_nobroker.sql import formats
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.support.failures import bury, wrapped
-from tests.support.reports import count_attempts
+from tests.support.reports import count_attempts, fail_jobs
 
 from .letters import EVIL
 
@@ -70,40 +70,47 @@ class FindingTests(PageTestCase):
         self.assertContains(page, "No problems found.")
         self.assertContains(page, "of 4 slots in use")
 
+    def failing_rows(self, page=None):
+        rows = (page or self.client.get(URL)).context["findings"]
+        return [row for row in rows if row.label == "Failing"]
+
     def test_failing_task_has_its_start_its_error_and_a_link_to_its_jobs(self):
-        job, start = bury(wrapped, "down", task="shop.pay"), ago(7)
+        start = ago(7)
+        jobs = fail_jobs("shop.pay", count=19, at=start, attempts=2, last_error="OSError: down")
         bury(wrapped, "other")
         count_attempts("shop.pay", done=[1] * 50, at=ago(20))
-        count_attempts("shop.pay", done=[1], failed=9, at=start)
-        row, *others = self.client.get(URL).context["findings"]
+        count_attempts("shop.pay", done=[1], at=start)
+        row, *others = self.failing_rows()
         self.assertNotIn(row.finding.kind, [other.finding.kind for other in others])
-        self.assertEqual((row.label, row.finding.since), ("Failing", start))
-        self.assertIn("9 of 10 attempts failed", row.figure)
-        self.assertIn("OSError: down", row.detail)
+        self.assertEqual(row.finding.since, start)
+        self.assertIn("19 of 20 jobs failed", row.figure)
+        self.assertIn("OSError down", strip_tags(row.detail))
         url = html.unescape(re.search('href="(.*?)"', row.figure)[1])
-        self.assertEqual(self.listed(self.client.get(url)), {job.pk})
+        self.assertEqual(self.listed(self.client.get(url)), {job.pk for job in jobs})
 
-    def test_attempts_are_counted_once_whatever_their_age(self):
+    def test_page_counts_jobs_and_json_counts_attempts_whatever_their_age(self):
         for minutes in (0, 60, 120, 180, 240):
-            count_attempts("shop.pay", failed=10, at=ago(minutes))
-        self.assertContains(self.client.get(URL), "50 of 50 attempts failed")
+            fail_jobs("shop.pay", count=2, attempts=5, at=ago(minutes))
+        [row] = self.failing_rows()
+        self.assertIn("10 of 10 jobs failed", row.figure)
+        figures = row.finding.as_dict()["figures"]
+        self.assertEqual((figures["failed"], figures["attempts"]), (50, 50))
 
     def test_many_findings_of_a_kind_are_shown_on_request(self):
-        count_attempts(*(f"shop.pay{number}" for number in range(7)), failed=9)
+        fail_jobs(*(f"shop.pay{number}" for number in range(7)), dead=False)
         page = self.client.get(URL)
         self.assertContains(page, "2 similar findings")
         self.assertEqual(len(self.click(page, "Show more").context["findings"]), 7)
 
     def test_rows_keep_their_places_when_one_count_overtakes_another(self):
-        count_attempts("shop.mail", "shop.pay", failed=9, at=ago(9))
-        for task, minutes, failed in (("shop.mail", 8, 10), ("shop.pay", 7, 50)):
-            count_attempts(task, failed=failed, at=ago(minutes))
-            rows = self.client.get(URL).context["findings"]
-            self.assertEqual([strip_tags(row.name) for row in rows], ["mail", "pay"])
+        fail_jobs("shop.mail", "shop.pay", at=ago(9))
+        for task, minutes, count in (("shop.mail", 8, 1), ("shop.pay", 7, 5)):
+            fail_jobs(task, count=count, at=ago(minutes))
+            self.assertEqual([strip_tags(row.name) for row in self.failing_rows()], ["mail", "pay"])
 
     def test_old_failures_are_marked_and_do_not_displace_current_ones(self):
-        count_attempts(*(f"shop.bill{number}" for number in range(5)), failed=99, at=ago(540))
-        count_attempts("shop.pay", failed=9)
+        fail_jobs(*(f"shop.bill{number}" for number in range(5)), count=9, at=ago(540))
+        fail_jobs("shop.pay")
         page = self.client.get(URL)
         self.assertEqual(page.context["findings"][0].finding.task, "shop.pay")
         self.assertContains(page, "No failures in the last hour.", count=4)
@@ -138,25 +145,26 @@ class FindingTests(PageTestCase):
         transitions.pause_task("default", "shop.flood")
         self.assertNotContains(self.client.get(URL), "Throttle task")
 
-    def test_failing_queue_is_named_unless_a_task_is(self):
+    def test_queue_is_named_only_for_jobs_without_a_task(self):
         Minute.objects.create(queue="images", minute=ago(2), done=5, failed=20)
-        for name in (">images<", ">resize<"):
-            [row] = self.client.get(URL).context["findings"]
-            self.assertIn(name, row.name)
-            count_attempts("shop.resize", failed=20)
+        fail_jobs("shop.resize", count=20, queue="images")
+        self.assertEqual([strip_tags(row.name) for row in self.failing_rows()], ["resize"])
 
     def test_failing_task_does_not_hide_another_failing_queue(self):
-        count_attempts("shop.nightly", failed=500, at=ago(600))
-        count_attempts("shop.pay", failed=90)
-        Minute.objects.create(queue="orders", minute=ago(2), failed=90)
+        fail_jobs("shop.nightly", count=50, at=ago(600))
+        fail_jobs("shop.pay", count=30, queue="orders")
+        fail_jobs("", count=20, queue="images", at=ago(2))
+        Minute.objects.create(queue="orders", minute=ago(2), failed=30)
         Minute.objects.create(queue="images", minute=ago(2), done=5, failed=20)
-        rows = self.client.get(URL).context["findings"]
-        self.assertEqual([strip_tags(row.name) for row in rows], ["pay", "nightly", "images"])
+        names = [strip_tags(row.name) for row in self.failing_rows()]
+        self.assertEqual(names, ["pay", "nightly", "images"])
 
-    def test_failures_of_uncounted_tasks_link_to_no_list(self):
-        count_attempts(TaskTotal.OTHERS, failed=9)
+    @override_settings(NOBROKER={"KEEP_DEAD": 0})
+    def test_deleted_deaths_of_uncounted_tasks_link_to_no_list(self):
+        count_attempts(TaskTotal.OTHERS, failed=9, dead=9, at=ago(90))
+        Minute.objects.create(queue="orders", minute=ago(90), failed=9, dead=9)
         [row] = self.client.get(URL).context["findings"]
-        self.assertRegex(row.figure, "^9 of 9 attempts failed")
+        self.assertRegex(row.figure, "^9 of 9 jobs failed")
 
     def test_older_slowdown_is_dated_to_the_hour(self):
         count_attempts(EVIL, done=[1] * 20, at=ago(600))
@@ -168,8 +176,9 @@ class FindingTests(PageTestCase):
         self.assertNotContains(page, "<script>alert")
 
     def test_start_before_the_last_day_is_not_dated(self):
-        for minutes in (30 * 60, 5):
-            count_attempts("shop.pay", failed=9, at=ago(minutes))
+        fail_jobs("shop.pay", attempts=2, dead=False, at=ago(30 * 60))
+        Attempt.objects.filter(number=2).update(ended_at=ago(5))
+        count_attempts("shop.pay", failed=3, at=ago(5))
         self.assertContains(self.client.get(URL), "for a day or more")
 
     def test_backlog_has_an_estimate_only_while_it_moves(self):
@@ -293,6 +302,7 @@ class PermissionTests(PageTestCase):
     @override_settings(NOBROKER={"QUEUES": {"hr": {"HANDLER": "hr.private_handler"}}})
     def test_narrowed_admin_shows_nothing_of_other_jobs(self):
         bury(wrapped, "private_error", task="shop.pay", queue="hr")
+        fail_jobs("", queue="hr", dead=False)
         count_attempts("shop.pay", "hr.private_handler", failed=9)
         for text in ("private_error", "private_handler"):
             self.assertContains(self.client.get(URL), text)

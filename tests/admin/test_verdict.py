@@ -16,6 +16,7 @@ from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from django.urls import include, path
 
+from django_nobroker import transitions
 from django_nobroker.admin import DeadLetterAdmin, JobAdmin, ScheduleAdmin, WorkerAdmin
 from django_nobroker.admin.findings import visibility
 from django_nobroker.models import DeadLetter
@@ -34,14 +35,14 @@ PROBLEMS = (
     *("expired_lease", "dead_blocker", "hung_holder", "unadmitted", "late", "skipping"),
     *("periodic_conflict", "unscheduled", "integration", "unusable", "other_environment"),
 )
-URGENT = ("crashing", "failing_task", "unknown_task", "long_wait")
+URGENT = ("crashing", "failing_task", "unknown_task", "long_wait", "long_pause")
 WARNINGS = (
     *("few_connections", "awaiting_worker", "stopping", "hung_dependency", "locked", "long_run"),
     *("failing_queue", "frequent_failures", "awaiting_deploy", "awaiting_schedule"),
 )
 NOTES = (
     *("backlog", "paused_task", "throttled_task", "paused_queue", "paused_key", "throttled_key"),
-    *("paused_schedule", "dead_letters", "slower", "polling"),
+    *("paused_schedule", "dead_letters", "expired_jobs", "slower", "polling"),
 )
 # What a scene finds, if that isn't just the kind that it is named after.
 FOUND = {
@@ -59,6 +60,9 @@ FOUND = {
     "one_rejection": ["dead_letters"],
     "paused_after_failures": ["paused_task"],
     "paused_task_of_schedule": ["paused_task"],
+    "planned_pause": ["paused_task"],
+    "overnight_pause": ["paused_task"],
+    "long_pause_without_jobs": ["paused_task"],
     "throttled_long_job": ["long_run", "throttled_task"],
 }
 # The scene, its button, the permission, and what is found afterwards.
@@ -70,6 +74,7 @@ REMEDIES = (
     ("long_wait", "Throttle task to 1", "pause_key", ["backlog", "throttled_task"]),
     ("paused_task", "Resume 1 at a time", "pause_key", ["throttled_task"]),
     ("paused_task", "Resume fully", "pause_key", []),
+    ("long_pause", "Resume fully", "pause_key", []),
     ("throttled_task", "Resume fully", "pause_key", []),
     ("paused_queue", "Resume", "pause_queue", ["stalled"]),
     ("paused_key", "Resume", "pause_key", []),
@@ -146,11 +151,20 @@ class VerdictTests(Quiet, PageTestCase):
                 self.assertContains(self.client.get(URL), ">pay</a>")
 
     def test_figures_link_to_their_jobs(self):
-        for name in ("unknown_task", "backlog", "paused_task", "unadmitted", "expired_lease"):
+        names = ("unknown_task", "backlog", "paused_task", "unadmitted", "expired_lease")
+        for name in (*names, "long_pause", "expired_jobs", "failing_task"):
             with self.scene(name):
                 [row] = self.client.get(URL).context["findings"]
                 url = html.unescape(re.search('href="(.*?)"', row.figure)[1])
                 self.assertEqual(len(self.listed(self.client.get(url))), 3)
+
+    def test_paused_task_is_offered_its_earlier_throttle(self):
+        with self.scene("throttled_task"):
+            transitions.throttle_task("default", incidents.TASK, 5)
+            transitions.pause_task("default", incidents.TASK)
+            self.press(self.client.get(URL), "Resume 5 at a time")
+            [finding] = health.check("default").findings
+            self.assertEqual((finding.kind, finding.figures["limit"]), (Kind.THROTTLED_TASK, 5))
 
     def test_dead_letters_are_retried_from_the_overview(self):
         with self.scene("dead_letters"):

@@ -15,6 +15,7 @@ from django_nobroker.models import (
     Attempt,
     Format,
     Job,
+    KeyControl,
     PeriodicSetting,
     Schedule,
     Ticket,
@@ -49,7 +50,7 @@ def fail(error, *, times=1, jobs=3, task=TASK):
     texts = {"error_class": failure.error_class, "traceback": failure.traceback}
     for job in enqueue(jobs, task=task, delay=HOUR):
         for number in range(1, times + 1):
-            Attempt.objects.create(job=job, fence=number, number=number, **texts)
+            Attempt.objects.create(job=job, fence=number, number=number, ended_at=ago(60), **texts)
     Job.objects.update(attempts=times, error_class=failure.error_class, last_error=failure.message)
 
 
@@ -216,7 +217,9 @@ class Scenes:
         fail(OSError())
 
     def frequent_failures(self):
-        minute(QUEUE, done=5, failed=20)
+        minute(QUEUE, back=1, done=5, failed=20)
+        minute(QUEUE, back=-1, done=1)
+        fail(OSError(), jobs=20, task="")
 
     def failing_task(self, error=None):
         count_attempts(TASK, failed=3, at=ago(60))
@@ -299,6 +302,28 @@ class Scenes:
         for _ in range(3):
             assert not bench.claimer.claim()
         run_round("default")
+
+    def long_pause(self):
+        self.paused_task()
+        KeyControl.objects.update(used_at=Ahead(-13 * HOUR))
+
+    def planned_pause(self):
+        self.long_pause()
+        KeyControl.objects.update(paused_until=Ahead(HOUR))
+
+    def overnight_pause(self):
+        self.paused_task()
+        KeyControl.objects.update(used_at=Ahead(-11 * HOUR))
+
+    def long_pause_without_jobs(self):
+        self.long_pause()
+        transitions.delete(Job.objects.all())
+        run_round("default")
+
+    def expired_jobs(self):
+        enqueue(expires=HOUR)
+        Job.objects.update(expires_at=Ahead(-1))
+        assert not Queue(QUEUE).lease(3)
 
     def throttled_task(self):
         self.paused_task()

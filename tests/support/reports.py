@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 from django_nobroker.clock import Ahead
 from django_nobroker.events import task_counters
-from django_nobroker.models import BLOCKED_TIME, Job, Minute
+from django_nobroker.models import BLOCKED_TIME, Attempt, Job, Minute
 from django_nobroker.reports import metrics
 from django_nobroker.values.task_counts import TaskCounts
 
@@ -23,6 +23,27 @@ def count_attempts(*tasks, done=(), failed=0, dead=0, at=None):
     start = (at or datetime.now(UTC)).replace(second=0, microsecond=0)
     if error := task_counters.try_to_add("default", {(task, start): counts for task in tasks}):
         raise error
+
+
+def fail_jobs(*tasks, count=3, at=None, attempts=1, dead=True, **columns):
+    """Store jobs of each task that first failed at a time, and count them. Return the jobs."""
+    at = at or datetime.now(UTC) - timedelta(minutes=1)
+    error = {"error_class": columns.pop("error_class", "builtins.OSError")}
+    state = {"state": "dead", "finished_at": at} if dead else {"available_at": Ahead(3600)}
+    columns = {"created_at": at, "started_at": at, **error, **state, **columns}
+    jobs = [
+        Job.objects.create(task=task, payload_text="1", attempts=attempts, **columns)
+        for task in tasks
+        for _ in range(count)
+    ]
+    Attempt.objects.bulk_create(
+        Attempt(job=job, fence=number, number=number, ended_at=at, **error)
+        for job in jobs
+        for number in range(1, attempts + 1)
+    )
+    if any(tasks):
+        count_attempts(*tasks, failed=count * attempts, dead=count * dead, at=at)
+    return jobs
 
 
 def scrape():

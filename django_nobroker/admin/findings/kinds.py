@@ -19,6 +19,7 @@ class Target(Enum):
     JOB = auto()
     DEAD_LETTERS = auto()
     FAILED_JOBS = auto()
+    EXPIRED_JOBS = auto()
 
 
 class Remedy(Enum):
@@ -56,10 +57,18 @@ _BLOCKED = ngettext_lazy("%(count)s job is blocked", "%(count)s jobs are blocked
 _DIED = ngettext_lazy(
     "%(count)s job died in the last week", "%(count)s jobs died in the last week", "jobs"
 )
+_EXPIRED = ngettext_lazy(
+    "%(count)s job expired in the last day", "%(count)s jobs expired in the last day", "jobs"
+)
 _FAILED = ngettext_lazy(
-    "%(failed)s of %(all)s attempt failed (%(share)s)",
-    "%(failed)s of %(all)s attempts failed (%(share)s)",
-    "attempts",
+    "%(failed)s of %(all)s job failed (%(share)s)",
+    "%(failed)s of %(all)s jobs failed (%(share)s)",
+    "total",
+)
+_POLLED = ngettext_lazy(
+    "%(failed)s of %(all)s job asked for a retry",
+    "%(failed)s of %(all)s jobs asked for a retry",
+    "total",
 )
 _CONNECTIONS = _("Allow more connections, or run fewer jobs at once.")
 _HUNG = _("It shows no progress. If it hangs, cancel and stop it.")
@@ -113,7 +122,7 @@ DISPLAYS = {
         _("Late"), _("No worker has enqueued it"), _("Start one, or check their logs.")
     ),
     Kind.SKIPPING: Display(
-        _("Skipped"), _("Its last job is unfinished"), _("Inspect or cancel that job.")
+        _("Skipped"), _("Its last job is unfinished"), _("If that job hangs, cancel and stop it.")
     ),
     Kind.PERIODIC_CONFLICT: Display(
         _("Conflict"),
@@ -137,11 +146,18 @@ DISPLAYS = {
     Kind.UNKNOWN_TASK: Display(
         _("Unknown task"),
         _WAITING,
-        _("Workers can’t import it. Deploy its code before the jobs die."),
+        _("Workers can’t import it, or its arguments have changed. Deploy code for these jobs."),
         target=FAILING,
         remedy=Remedy.PAUSE_TASK,
     ),
     Kind.LONG_WAIT: Display(_("Long wait"), _WAITING, remedy=Remedy.THROTTLE),
+    Kind.LONG_PAUSE: Display(
+        _("Still paused"),
+        _BLOCKED,
+        _("Resume it, or give the pause an end on its page."),
+        target=Status.BLOCKED,
+        remedy=Remedy.RESUME_TASK,
+    ),
     Kind.FEW_CONNECTIONS: Display(
         _("Connections"), _("The database has refused connections"), _CONNECTIONS
     ),
@@ -165,7 +181,7 @@ DISPLAYS = {
     Kind.AWAITING_DEPLOY: Display(
         _("Unknown task"),
         _WAITING,
-        _("Workers can’t import it. This is normal during a deploy."),
+        _("Workers can’t import it, or its arguments have changed. A deploy may be running."),
         target=FAILING,
     ),
     Kind.AWAITING_SCHEDULE: Display(_("Waiting"), _UNSCHEDULED),
@@ -195,12 +211,13 @@ DISPLAYS = {
         remedy=Remedy.OPEN_DEAD_LETTERS,
         shows_error=True,
     ),
+    Kind.EXPIRED_JOBS: Display(_("Expired"), _EXPIRED, target=Target.EXPIRED_JOBS),
     Kind.SLOWER: Display(
         _("Slower"), _("Median run time rose from %(before)s to %(after)s"), target=Target.SUBJECT
     ),
     Kind.POLLING: Display(
         _("Polling"),
-        _("%(failed)s of %(all)s attempts asked for a retry"),
+        _POLLED,
         target=Target.FAILED_JOBS,
     ),
 }

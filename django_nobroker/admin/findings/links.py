@@ -17,7 +17,9 @@ from django.utils.translation import gettext as _
 
 from ...models import TaskTotal
 from ...reports.health import Finding
+from ...reports.jobs.states import Status
 from ...reports.task_controls import can_hold
+from ...transitions.moves import EXPIRED
 from ..pages import BaseAdmin
 from ..tasks import job_filters
 from .kinds import DISPLAYS, Remedy, Target
@@ -83,6 +85,9 @@ class Links:
                 return self.url("deadletter", "groups", **{"task": "", **filters})
             case Target.FAILED_JOBS:
                 return self.jobs(**filters, failed_since=one.since)
+            case Target.EXPIRED_JOBS:
+                error = EXPIRED["error_class"]
+                return self.jobs(**filters, state=Status.CANCELLED, error=error, since=one.since)
             case state:
                 return self.jobs(**filters, state=state)
 

@@ -40,10 +40,9 @@ def words(one: Finding, now: datetime) -> Words:
     figures = one.figures
     display = DISPLAYS[one.kind]
     params = figures | {"count": job_count(one)}
-    if attempts := figures.get("attempts"):
-        failed = figures["failed"]
-        params |= {"failed": number(failed), "all": number(attempts)}
-        params["share"] = percent(failed / attempts)
+    if counts := one.job_counts:
+        params |= {"failed": number(counts.failed), "all": number(counts.total)}
+        params |= {"total": counts.total, "share": percent(counts.failed / counts.total)}
     if one.kind == Kind.SLOWER:
         params["before"] = duration(figures["seconds_before"])
         params["after"] = duration(figures["seconds"])
@@ -72,9 +71,9 @@ def when(one: Finding, now: datetime) -> tuple[str, str]:
     if (time := one.since) is None:
         return "", ""
     if one.figures.get("began") == "earlier":
-        return str(_("for a day or more") if one.task else _("for an hour or more")), ""
+        return str(_("for a day or more")), ""
     text = _("since about %s") if one.figures.get("began") == "hour" else _("since %s")
-    if one.kind == Kind.DEAD_LETTERS:
+    if "last" in one.figures:
         # The first of them may be from an earlier incident.
         text, time = _("latest %s"), datetime.fromisoformat(one.figures["last"])
     age = _minutes((now - time).total_seconds())

@@ -43,8 +43,8 @@ class Command(Verb):
         parser.add_argument(
             "--strict",
             action="store_true",
-            help="Also exit with 1 if a task keeps failing, kills its workers or is unknown, or if "
-            "jobs wait for longer than MAX_WAIT.",
+            help="Also exit with 1 if a task keeps failing, kills its workers, is unknown or stays "
+            "paused, or if jobs wait for longer than MAX_WAIT.",
         )
 
     def run(self, alias: str, options: dict[str, Any]) -> None:

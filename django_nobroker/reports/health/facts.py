@@ -13,7 +13,9 @@ from ...models import WorkerProcess
 from ...sql import formats
 from ..statistics import periods, stats
 from ..task_controls import HeldTask, held_tasks, hold_of
-from . import backlogs, failures, hangs, incidents, stalls
+from . import backlogs, failures, hangs, stalls
+from .incidents import Incident
+from .incidents import find as find_incidents
 
 
 class Depth(IntEnum):
@@ -111,9 +113,12 @@ class Facts(stats.Snapshot):
         return found
 
     @cached_property
-    def task_incidents(self) -> incidents.Incidents:
-        """The tasks whose figures have changed for the worse."""
-        return incidents.find(self.alias, self.now)
+    def incidents(self) -> list[Incident]:
+        """The failing tasks, and the queues whose jobs fail and have no task or handler."""
+        attempts = self.failed_attempts
+        return find_incidents(
+            self.alias, self.now, attempts, has_workers=bool(self.presence.identities)
+        )
 
     @cached_property
     def upcoming(self) -> list[backlogs.Share]:

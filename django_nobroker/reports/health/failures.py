@@ -13,7 +13,9 @@ from django.db.models import Max
 from ... import sql
 from ...clock import Ahead, Now
 from ...conf import current
+from ...exceptions import Interrupted, LeaseLost
 from ...models import Attempt, Job, Minute, State
+from ...outcomes import Retry
 from ..statistics.activity import Activity, total
 from .stalls import RECENT_ROWS, Progress
 
@@ -21,12 +23,19 @@ from .stalls import RECENT_ROWS, Progress
 FAILING_JOBS = 3
 FAILING_WITHIN = 3600
 
+RETRY, LOST, INTERRUPTED = (
+    f"{error.__module__}.{error.__name__}" for error in (Retry, LeaseLost, Interrupted)
+)
+# A deploy causes these too, so they say nothing about the job.
+NO_ERRORS = (LOST, INTERRUPTED)
+
 
 class FailedAttempt(NamedTuple):
     """A failed attempt, with its age in seconds and the present state of its job."""
 
     id: int
     job: int
+    number: int
     error_class: str
     ended_at: datetime
     age: float
@@ -44,7 +53,7 @@ def latest(alias: str, seconds: float) -> list[FailedAttempt]:
         return []
     recent = attempts.filter(pk__gt=newest - RECENT_ROWS, ended_at__gt=Ahead(-seconds))
     rows: list[Any] = list(
-        recent.order_by("pk").values_list("pk", "job", "error_class", "ended_at")
+        recent.order_by("pk").values_list("pk", "job", "number", "error_class", "ended_at")
     )
     if not rows:
         return []
@@ -54,8 +63,8 @@ def latest(alias: str, seconds: float) -> list[FailedAttempt]:
     name_of = current().task_or_handler
     jobs = {pk: (name_of(task, queue), queue, state, used) for pk, task, queue, state, used in read}
     return [
-        FailedAttempt(pk, job, error, time, (now - time).total_seconds(), *jobs[job])
-        for pk, job, error, time in rows
+        FailedAttempt(pk, job, number, error, time, (now - time).total_seconds(), *jobs[job])
+        for pk, job, number, error, time in rows
         if job in jobs
     ]
 

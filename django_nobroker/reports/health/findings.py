@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from enum import Enum, StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 # There may be a key or a schedule for each user, so up to N findings of a kind are listed.
 MOST_OF_A_KIND = 100
@@ -68,6 +68,7 @@ class Kind(Enum):
     FAILING_TASK = "failing_task", Level.WARNING, "task", ("crashing", "unknown_task"), _STRICT
     UNKNOWN_TASK = "unknown_task", Level.WARNING, "task", (), _STRICT
     LONG_WAIT = "long_wait", Level.WARNING, "queue", _NOT_MOVING, _STRICT
+    LONG_PAUSE = "long_pause", Level.WARNING, "task", (), _STRICT
     FEW_CONNECTIONS = "few_connections", Level.WARNING, "worker"
     AWAITING_WORKER = "awaiting_worker", Level.WARNING, "queue"
     STOPPING = "stopping", Level.WARNING, "queue"
@@ -92,8 +93,16 @@ class Kind(Enum):
     THROTTLED_KEY = "throttled_key", Level.NOTE, "key"
     PAUSED_SCHEDULE = "paused_schedule", Level.NOTE, "schedule"
     DEAD_LETTERS = "dead_letters", Level.NOTE, "task"
+    EXPIRED_JOBS = "expired_jobs", Level.NOTE, "task"
     SLOWER = "slower", Level.NOTE, "task"
     POLLING = "polling", Level.NOTE, "task"
+
+
+class JobCounts(NamedTuple):
+    """How many jobs have failed, and how many have failed or succeeded."""
+
+    failed: int
+    total: int
 
 
 @dataclass(slots=True)
@@ -113,6 +122,8 @@ class Finding:
     since: datetime | None = None
     figures: dict[str, Any] = field(default_factory=dict)
     database: str = ""
+    # For the wording only. The public `figures` of a failing task count its attempts.
+    job_counts: JobCounts | None = None
 
     @property
     def subject(self) -> str:
@@ -123,4 +134,6 @@ class Finding:
     def as_dict(self) -> dict[str, Any]:
         """Return the finding as a JSON-serializable dictionary."""
         kind = {"kind": self.kind.key, "level": self.kind.level.value, "about": self.kind.about}
-        return asdict(self) | kind | {"since": self.since and self.since.isoformat()}
+        fields = asdict(self)
+        del fields["job_counts"]
+        return fields | kind | {"since": self.since and self.since.isoformat()}

@@ -1,210 +1,166 @@
-"""Which tasks are failing or have slowed down now, and since when.
+"""Applies the rule in `failing` to each task and queue that has failed jobs.
 
-Chance must not look like an incident, so each rule needs several attempts as evidence.
+The figures of the other tasks aren't read, because a monitor may ask every few seconds.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from datetime import datetime, timedelta
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 
-from ...models import TaskTotal
-from ...values.task_counts import TaskCounts
-from ..statistics import periods, task_stats
-from ..statistics.activity import Activity
-from ..statistics.periods import Period
+from ... import conf
+from ...models import Attempt, Minute, TaskTotal
+from ..statistics import task_stats
+from . import failed_jobs
+from .failed_jobs import Subject
+from .failing import DAY, HOUR, LATEST, MINUTE, FailedJob, Interval, failing_since
+from .failures import RETRY, FailedAttempt
+from .findings import JobCounts
 
-# A task fails if it has at least N more failures than the tolerated share of its attempts.
-TOLERATED = 0.1
-LEAST_EXCESS = 2.5
-# One success shows that a task has recovered, if it hasn't failed for this long.
-QUIET = timedelta(minutes=15)
-# One dead job is enough for a task with fewer than N successes in two days, such as an hourly one.
-RARE = 49
-# A task is slow if its median has about doubled and grown by N seconds.
-SLOWER = 1.9
-LEAST_SECONDS = 0.1
-# That takes N successes since the change and twice as many before, and this value of Student's t.
-LEAST_RUNS = 5
-LEAST_T = 6
-
-
-class Step(NamedTuple):
-    """A task's attempts in one minute, or in a longer interval that begins at `start`."""
-
-    start: datetime
-    counts: TaskCounts
+# The newest N tracebacks of a task that raises Retry are searched for another error.
+TRACEBACKS = 20
+# The task polls unless more than this share of them has one.
+STRAY = 0.1
+_COUNTS = ("done", "failed", "dead")
 
 
 class Incident(NamedTuple):
-    """A task's attempts since a change for the worse, and before it."""
+    """The failed jobs of a task or queue since it began to fail."""
 
-    task: str
+    subject: Subject
     since: datetime
-    # Whether `since` is known to the minute, and not only to the hour.
-    is_exact: bool
-    # Whether it may have begun before the period that was read.
-    is_older: bool
-    during: TaskCounts
-    before: TaskCounts
+    jobs: list[FailedJob]
+    job_counts: JobCounts
+    # The figures of its finding, which count attempts.
+    figures: dict[str, Any]
     failed_last_hour: int
-
-    @property
-    def figures(self) -> dict[str, Any]:
-        """The figures of its finding."""
-        began = "earlier" if self.is_older else "minute" if self.is_exact else "hour"
-        return {"failed": self.during.failed, "attempts": self.during.attempts, "began": began}
+    # Whether it only seems to fail, because its jobs poll with Retry.
+    is_polling: bool
 
 
-class Incidents(NamedTuple):
-    """The failing tasks and the slow ones, the worst first."""
-
-    failing: list[Incident]
-    slow: list[Incident]
-
-
-def find(alias: str, now: datetime) -> Incidents:
-    """Return the incidents that began in the last day, or have lasted through it."""
-    hours = task_stats.report(alias, periods.DAY, now=now)
-    # These replace the last two of the hours.
-    minutes = task_stats.report(alias, Period(61 + now.minute, 1), now=now, with_before=False)
-    failing: list[Incident] = []
-    slow: list[Incident] = []
-    for task, stats in hours.tasks.items():
-        if not any(step.attempts for step in stats.steps):
+def find(
+    alias: str, now: datetime, attempts: Sequence[FailedAttempt], *, has_workers: bool
+) -> list[Incident]:
+    """Return the incidents, the worst first."""
+    failed = failed_jobs.read(alias, now, attempts)
+    unread = {minute for _queue, minute in failed.unread_deaths}
+    tasks = {subject.task for subject in failed.by_subject if subject.task}
+    tasks.update(_tasks_with_deaths(alias, now, unread))
+    queues = {subject.queue for subject in failed.by_subject if subject.queue}
+    queues.update(name for name, _ in failed.unread_deaths if conf.current().has_http_workers(name))
+    incidents = []
+    for subject, intervals in (
+        _of_tasks(alias, now, tasks) | _of_queues(alias, now, queues)
+    ).items():
+        jobs = failed.by_subject.get(subject, [])
+        jobs = [*jobs, *_counted_deaths(jobs, intervals, unread)]
+        if (since := failing_since(jobs, intervals, now, has_workers=has_workers)) is None:
             continue
-        steps = [Step(hours.edges[0], stats.before), *map(Step, hours.edges, stats.steps[:-2])]
-        steps += map(Step, minutes.edges, minutes.tasks.get(task, task_stats.TaskStats()).steps)
-        steps = [step for step in steps if step.counts.attempts]
-        failed = sum(step.counts.failed for step in steps if now - step.start < timedelta(hours=1))
-        # The run times of different tasks can't be compared.
-        slow_at = None if task == TaskTotal.OTHERS else slow_from(steps)
-        for found, at in ((failing, failing_from(steps, now)), (slow, slow_at)):
-            if at is not None:
-                since, is_older = steps[at].start, steps[at].counts is stats.before
-                sums = _total(steps[at + is_older :]), _total(steps[:at])
-                is_exact = since >= minutes.edges[0]
-                found.append(Incident(task, since, is_exact, is_older, *sums, failed))
-    failing.sort(key=lambda one: -one.during.failed)
-    slow.sort(key=lambda one: -one.during.run_seconds)
-    return Incidents(failing, slow)
+        is_polling = False
+        if _polls(alias, jobs, attempts):
+            errors = [job for job in jobs if not job.asked_for_retry]
+            if errors_since := failing_since(errors, intervals, now, has_workers=has_workers):
+                jobs = errors
+                since = errors_since
+            else:
+                is_polling = True
+        incidents.append(_incident(subject, since, jobs, intervals, now, is_polling=is_polling))
+    return sorted(incidents, key=lambda incident: (-len(incident.jobs), incident.subject))
 
 
-def of_queue(hour: Sequence[Activity], now: datetime) -> Incident | None:
-    """Apply the rule for failing tasks to the last hour of a whole queue."""
-    steps = [Step(one.begins, TaskCounts(one.done, one.failed, one.dead)) for one in hour]
-    steps = [step for step in steps if step.counts.attempts]
-    if (at := failing_from(steps, now)) is None:
-        return None
+def _incident(
+    subject: Subject,
+    since: datetime,
+    jobs: Sequence[FailedJob],
+    intervals: Sequence[Interval],
+    now: datetime,
+    *,
+    is_polling: bool,
+) -> Incident:
+    jobs = [job for job in jobs if job.first_failed_at >= since]
+    during = [interval for interval in intervals if interval.end > since]
+    done = sum(interval.done for interval in during)
+    failed = sum(interval.failed for interval in during)
+    began = "minute"
+    if since <= now - DAY:
+        began = "earlier"
+    elif since < task_stats.minutes_from(now) and not any(job.id for job in jobs):
+        began = "hour"
     return Incident(
-        task="",
-        since=steps[at].start,
-        is_exact=True,
-        is_older=steps[at].start == hour[0].begins,
-        during=_total(steps[at:]),
-        before=_total(steps[:at]),
-        failed_last_hour=_total(steps).failed,
+        subject,
+        since.replace(second=0, microsecond=0),
+        jobs,
+        JobCounts(len(jobs), len(jobs) + done),
+        figures={"failed": failed, "attempts": failed + done, "began": began},
+        failed_last_hour=sum(each.failed for each in intervals if each.start > now - HOUR),
+        is_polling=is_polling,
     )
 
 
-def failing_from(steps: Sequence[Step], now: datetime) -> int | None:
-    """Return the index of the step since which a task has been failing, if it still is.
+def _polls(alias: str, jobs: Sequence[FailedJob], attempts: Sequence[FailedAttempt]) -> bool:
+    """Return whether jobs have raised Retry without an error behind it, but for a stray few."""
+    if not (asking := {job.id for job in jobs if job.asked_for_retry}):
+        return False
+    ids = [each.id for each in attempts if each.job in asking and each.error_class == RETRY]
+    newest = ids[-TRACEBACKS:]
+    # Python prints these words between chained exceptions.
+    chained = Attempt.objects.using(alias).filter(traceback__contains="above exception")
+    return chained.filter(pk__in=newest).count() <= STRAY * len(newest)
 
-    For example, steps with (successes, failures) of (20, 1), (20, 0), (0, 9) and (1, 9) give 2.
-    A further step of (5, 0) ends the incident, and later failures don't continue it.
+
+def _tasks_with_deaths(alias: str, now: datetime, minutes: Collection[datetime]) -> list[str]:
+    if not minutes:
+        return []
+    rows = task_stats.intervals(alias, now - DAY, now).filter(dead__gt=0, start__lte=max(minutes))
+    totals = TaskTotal.objects.using(alias).filter(pk__in=set(rows.values_list("task", flat=True)))
+    return list(totals.values_list("name", flat=True))
+
+
+def _of_tasks(alias: str, now: datetime, tasks: Collection[str]) -> dict[Subject, list[Interval]]:
+    """Return the last day of these tasks, if workers have counted it."""
+    if not tasks:
+        return {}
+    others = TaskTotal.id_of(TaskTotal.OTHERS)
+    rows = task_stats.intervals(alias, now - DAY, now)
+    rows = rows.filter(task__in=[*map(TaskTotal.id_of, tasks), others])
+    by_id = defaultdict(list)
+    for pk, start, length, *counts in rows.values_list("task", "start", "minutes", *_COUNTS):
+        by_id[pk].append(Interval(start, start + length * MINUTE, *counts))
+    by_task = {task: by_id[TaskTotal.id_of(task)] or by_id[others] for task in tasks}
+    return {Subject(task): intervals for task, intervals in by_task.items() if intervals}
+
+
+def _of_queues(alias: str, now: datetime, queues: Collection[str]) -> dict[Subject, list[Interval]]:
+    """Return the last day of these queues, if their workers count successes.
+
+    A program that calls Queue.lease() doesn't.
     """
-    if (first := _most_failures_from(steps)) is None:
-        return None
-    for at in range(first + 1, len(steps)):
-        before, step = steps[at - 1], steps[at]
-        # A step may be an hour long, and have had failures until its end.
-        then = step.start - timedelta(hours=1 if before.counts.failed else 0)
-        follows_gap = step.counts.failed and then > before.start
-        if follows_gap and _has_ended(steps[first:at], then):
-            first = at
-    if _has_recovered(steps[first:], now):
-        return None
-    during = _total(steps[first:])
-    has_died = during.dead and not during.done and _total(steps).done < RARE
-    return first if _excess(steps[first:]) >= LEAST_EXCESS or has_died else None
+    by_queue = defaultdict(list)
+    minutes = Minute.objects.using(alias).filter(queue__in=queues, minute__gte=now - DAY)
+    for queue, start, *counts in minutes.values_list("queue", "minute", *_COUNTS):
+        by_queue[queue].append(Interval(start, start + MINUTE, *counts))
+    return {
+        Subject("", queue): intervals
+        for queue, intervals in by_queue.items()
+        if conf.current().has_http_workers(queue) or any(each.done for each in intervals)
+    }
 
 
-def _most_failures_from(steps: Sequence[Step]) -> int | None:
-    """Return the index from which the failures exceed the tolerated share by most."""
-    excess, most, first = 0.0, 0.0, None
-    for at in reversed(range(len(steps))):
-        excess += steps[at].counts.failed - TOLERATED * steps[at].counts.attempts
-        # One stray failure before an outage must not move its start.
-        if excess > most + (1 if first not in (None, at + 1) else 0):
-            most, first = excess, at
-        elif excess < most - 2 * LEAST_EXCESS:
-            break
-    return first
-
-
-def _excess(steps: Sequence[Step]) -> float:
-    return sum(step.counts.failed - TOLERATED * step.counts.attempts for step in steps)
-
-
-def _has_ended(steps: Sequence[Step], now: datetime) -> bool:
-    """Return whether the steps hold an incident of their own, which was over at that time."""
-    failures = [step for step in steps if step.counts.failed]
-    return _excess(failures) >= LEAST_EXCESS and _has_recovered(steps, now)
-
-
-def _has_recovered(steps: Sequence[Step], now: datetime) -> bool:
-    """Return whether enough successes, or one success and enough time, follow the last failure."""
-    counts = [step.counts for step in steps]
-    last = max(at for at, one in enumerate(counts) if one.failed)
-    share = sum(one.failed for one in counts) / sum(one.attempts for one in counts[: last + 1])
-    successes = sum(one.done for one in counts[last + 1 :])
-    is_quiet = now - steps[last].start > QUIET
-    return successes * share > LEAST_EXCESS or (is_quiet and bool(successes or counts[last].done))
-
-
-def slow_from(steps: Sequence[Step]) -> int | None:
-    """Return the index of the step since which a task has been slow, if it still is.
-
-    For example, 20 steps with run times near 1 s and then 10 near 3 s give 20. Five more runs
-    of 1 s end the incident.
-    """
-    # No median exceeds the longest run, so such a task can't have slowed down enough.
-    if all(step.counts.longest < LEAST_SECONDS for step in steps):
-        return None
-    if (first := _clearest_rise(steps)) is None:
-        return None
-    latest = TaskCounts()
-    for step in reversed(steps):
-        if latest.done < LEAST_RUNS:
-            latest.add(step.counts)
-    before, after, current = (
-        counts.run_time(50) or 0
-        for counts in (_total(steps[:first]), _total(steps[first:]), latest)
-    )
-    is_slower = after >= max(SLOWER * before, before + LEAST_SECONDS)
-    return first if is_slower and current > math.sqrt(before * after) else None
-
-
-def _clearest_rise(steps: Sequence[Step]) -> int | None:
-    """Return the split with the largest t, if significant, for the logarithms of the run times."""
-    whole = _total(steps)
-    # Bucket numbers are logarithms.
-    sums = [sum(int(key) * n for key, n in step.counts.histogram.items()) for step in steps]
-    mean = sum(sums) / (whole.done or 1)
-    squares = sum((int(key) - mean) ** 2 * n for key, n in whole.histogram.items())
-    best, found, before, shortfall = 0.0, None, 0, 0.0
-    for at, step in enumerate(steps):
-        after = whole.done - before
-        if step.counts.done and before >= 2 * LEAST_RUNS and after >= LEAST_RUNS and shortfall > 0:
-            explained = shortfall**2 * whole.done / (before * after)
-            if explained > best:
-                best, found = explained, at
-        before += step.counts.done
-        shortfall += mean * step.counts.done - sums[at]
-    return found if best * (whole.done - 2) >= LEAST_T**2 * (squares - best) else None
-
-
-def _total(steps: Sequence[Step]) -> TaskCounts:
-    return task_stats.total(step.counts for step in steps)
+def _counted_deaths(
+    jobs: Sequence[FailedJob], intervals: Sequence[Interval], unread: Collection[datetime]
+) -> Iterator[FailedJob]:
+    """Yield the deaths in the `unread` minutes that only the counters know."""
+    if not unread:
+        return
+    minutes = [job.died_at.replace(second=0, microsecond=0) for job in jobs if job.died_at]
+    known = {MINUTE: Counter(minutes), HOUR: Counter(time.replace(minute=0) for time in minutes)}
+    starts = {MINUTE: unread, HOUR: {time.replace(minute=0) for time in unread}}
+    for interval in intervals:
+        length = interval.end - interval.start
+        if interval.start in starts[length]:
+            count = interval.dead - known[length][interval.start]
+            # More than these wouldn't change the verdict.
+            count = min(count, LATEST + interval.done)
+            yield from [FailedJob(interval.start, keeps_failing=True)] * count

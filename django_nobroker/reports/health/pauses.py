@@ -1,31 +1,38 @@
-"""Notes on everything that is paused or throttled, so that nobody forgets to resume it."""
+"""Lists everything that is paused or throttled, so that nobody forgets to resume it."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from django.db.models import Count, F, Q
 
 from ...clock import Now
 from ...models import BLOCKED_TIME, KeyControl, Schedule, Ticket
-from ...models.tickets import TASK_KEYS, TASK_PREFIX, shown
+from ...models.tickets import TASK_KEYS, gate_of_task, shown
 from .facts import Facts
 from .findings import MOST_OF_A_KIND, Finding, Kind
 from .queues import waiting_in
 
+# After this time, a task's pause without an end may have been forgotten.
+LONG_PAUSE = timedelta(hours=12)
+
 
 def of_tasks(facts: Facts) -> Iterator[Finding]:
     """Find the paused and the throttled tasks."""
-    waiting = _waiting(facts.alias, [TASK_PREFIX + task for task in facts.held])
+    waiting = _waiting(facts.alias, [*map(gate_of_task, facts.held)])
     for task, hold in facts.held.items():
         kind = Kind.PAUSED_TASK if hold.is_paused else Kind.THROTTLED_TASK
         figures = {
-            "jobs": waiting.get(TASK_PREFIX + task, 0),
+            "jobs": waiting.get(gate_of_task(task), 0),
             "by": hold.paused_by,
             "until": _end(hold.paused_until),
             "limit": hold.throttle,
         }
+        is_endless = hold.is_paused and figures["until"] is None
+        is_old = facts.now - hold.paused_at > LONG_PAUSE
+        if is_endless and is_old and figures["jobs"]:
+            kind = Kind.LONG_PAUSE
         yield Finding(kind, task=task, since=hold.paused_at, figures=figures)
 
 

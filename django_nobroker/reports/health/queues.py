@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from datetime import timedelta
 
 from ... import conf
+from ...models import State
 from .. import gates
 from ..statistics import stats
 from ..task_controls import hold_of
-from . import backlogs, incidents, stalls
+from . import backlogs, stalls
 from .facts import Depth, Facts
+from .failures import NO_ERRORS, FailedAttempt
 from .findings import Finding, Kind
 
 
@@ -54,28 +57,34 @@ def unadmitted(facts: Facts) -> Iterator[Finding]:
 
 
 def failing(facts: Facts) -> Iterator[Finding]:
-    """Find the queues in which jobs run, but none succeeds, unless a task's figures explain it."""
+    """Find the queues in which jobs run, but none succeeds, unless a task explains it."""
     latest = {one.job: one for one in facts.failed_attempts} if facts.failing_queues else {}
     for queue, pk in facts.failing_queues.items():
         task = latest[pk].task if pk else ""
-        judged = facts.task_incidents.failing if facts.depth == Depth.FULL else []
-        if all(one.task != task for one in judged) and not facts.is_paused(task, queue):
+        if pk and task and facts.depth == Depth.FULL and _is_explained(facts, latest[pk]):
+            continue
+        if not facts.is_paused(task, queue):
             yield Finding(Kind.FAILING_QUEUE, queue, task, pk)
 
 
+def _is_explained(facts: Facts, attempt: FailedAttempt) -> bool:
+    """Return whether a task's attempt belongs to an incident, or has only lost its worker."""
+    if attempt.error_class in NO_ERRORS and attempt.state != State.DEAD:
+        return True
+    return any(incident.subject.task == attempt.task for incident in facts.incidents)
+
+
 def frequent_failures(facts: Facts) -> Iterator[Finding]:
-    """Find the failures that no task explains. Jobs of HTTP workers have no task."""
-    found = {
-        name: one
-        for name, hour in facts.hours.items()
-        if (one := incidents.of_queue(hour, facts.now))
-    }
-    # The tasks' counters don't name a queue, so only the sums can be compared.
-    unexplained = sum(one.during.failed for one in found.values())
-    unexplained -= sum(one.failed_last_hour for one in facts.task_incidents.failing)
-    for queue, one in found.items():
-        if unexplained >= one.during.failed / 2:
-            yield Finding(Kind.FREQUENT_FAILURES, queue, since=one.since, figures=one.figures)
+    """Find the queues whose jobs fail and have no task or handler, like those of HTTP workers."""
+    for incident in facts.incidents:
+        if queue := incident.subject.queue:
+            yield Finding(
+                Kind.FREQUENT_FAILURES,
+                queue,
+                since=incident.since,
+                figures=incident.figures,
+                job_counts=incident.job_counts,
+            )
 
 
 def backlog(facts: Facts) -> Iterator[Finding]:
@@ -84,15 +93,33 @@ def backlog(facts: Facts) -> Iterator[Finding]:
         queue, options = facts.queue(name), conf.current().options(name)
         waited = min(queue.waiting.seconds or 0, (head.now - head.since).total_seconds())
         # A worker from cron starts with jobs that have waited for up to WORKER_GRACE.
-        is_late = waited > max(options.max_wait or math.inf, options.tolerated_absence)
-        if is_late or backlogs.has_backlog(queue, waited):
-            # Workers take a while to block all jobs of a task that has just been held.
-            is_late = is_late and not (head.task and hold_of(head.task, facts.held))
-            finding = waiting_in(facts, name, Kind.LONG_WAIT if is_late else Kind.BACKLOG)
-            finding.task = backlogs.main_task(facts.upcoming, name)
-            finding.figures |= backlogs.outlook(queue)
-            finding.figures["is_held"] = bool(hold_of(finding.task, facts.held))
-            yield finding
+        tolerated = max(options.max_wait or math.inf, options.tolerated_absence)
+        if waited <= tolerated and not backlogs.has_backlog(queue, waited):
+            continue
+        finding = waiting_in(facts, name, Kind.BACKLOG)
+        if waited > tolerated and (late := _late_job(facts, name, tolerated)):
+            finding.kind = Kind.LONG_WAIT
+            finding.job = late.id
+            finding.since = late.since
+        finding.task = backlogs.main_task(facts.upcoming, name)
+        finding.figures |= backlogs.outlook(queue)
+        finding.figures["is_held"] = bool(hold_of(finding.task, facts.held))
+        yield finding
+
+
+def _late_job(facts: Facts, queue: str, tolerated: float) -> stalls.Head | None:
+    """Return the job of an overdue queue that has waited longest without a good reason."""
+    head = facts.heads[queue]
+    cutoff = head.now - timedelta(seconds=tolerated)
+    if head.priority < 0:
+        # Such jobs are meant to wait, as long as they keep starting.
+        moving = stalls.moving_below_zero(facts.alias, queue, cutoff)
+        others = stalls.heads_of(facts.alias, [facts.active[queue]], except_priorities=moving)
+        if queue not in others or others[queue].since >= cutoff:
+            return None
+        head = others[queue]
+    # Workers take a while to block all jobs of a task that has just been held.
+    return None if head.task and hold_of(head.task, facts.held) else head
 
 
 def waiting_in(facts: Facts, queue: str, kind: Kind) -> Finding:

@@ -26,7 +26,10 @@ class Sentence:
 
 
 def _failures(finding: Finding) -> str:
-    return _("%(failed)d of %(attempts)d attempts") % finding.figures
+    if (counts := finding.job_counts) is None:
+        return ""
+    text = ngettext("%(failed)d of %(total)d job", "%(failed)d of %(total)d jobs", counts.total)
+    return text % counts._asdict()
 
 
 def _run_times(finding: Finding) -> str:
@@ -99,8 +102,8 @@ SENTENCES = {
     Kind.HUNG_HOLDER: Sentence(
         _(
             "Other jobs are waiting for %(names)s, which made no progress within MAX_WAIT. "
-            "Cancel a job that hangs, and give it a time limit. Let a long job report progress, "
-            "or raise MAX_WAIT."
+            "Cancel a job that hangs with --terminate, and give it a time limit. Let a long job "
+            "report progress, or raise MAX_WAIT."
         )
     ),
     Kind.UNADMITTED: Sentence(
@@ -118,7 +121,7 @@ SENTENCES = {
     Kind.SKIPPING: Sentence(
         _(
             "Periodic jobs keep being skipped because their last job is unfinished: %(names)s. "
-            "Inspect that job, or cancel it."
+            "Inspect that job. If it hangs, cancel it with --terminate."
         )
     ),
     Kind.PERIODIC_CONFLICT: Sentence(
@@ -170,18 +173,21 @@ SENTENCES = {
     ),
     Kind.FAILING_TASK: Sentence(
         _(
-            "Failing: %(names)s. To see the error, run %(show)s with the job's ID. To stop a task, "
-            "run manage.py nobroker pause --task with its name. For a handler, pause its queue."
+            "Failing: %(names)s. To see the error, run %(show)s with the job's ID. Fix the cause "
+            "and retry the failed jobs, or cancel or discard them. To stop a task meanwhile, run "
+            "manage.py nobroker pause --task with its name. For a handler, pause its queue."
         ),
         _failures,
         _example,
     ),
     Kind.UNKNOWN_TASK: Sentence(
         _(
-            "Workers can't import %(names)s. Deploy the code, or cancel the jobs. They die after "
-            "UNKNOWN_GRACE."
+            "Workers can't import %(names)s, or the jobs' arguments no longer fit. To see which, "
+            "run %(show)s with the job's ID. Deploy code that can run the jobs, or cancel them. "
+            "They die after UNKNOWN_GRACE."
         ),
         _count,
+        _example,
     ),
     Kind.LONG_WAIT: Sentence(
         _(
@@ -191,11 +197,21 @@ SENTENCES = {
         _count,
         _main_task,
     ),
+    Kind.LONG_PAUSE: Sentence(
+        _(
+            "Paused for over 12 hours while jobs wait: %(names)s. Run manage.py nobroker resume "
+            "--task, or give the pause an end with pause --task and --for."
+        ),
+        _count,
+    ),
     Kind.FREQUENT_FAILURES: Sentence(
-        _("Many attempts fail in %(names)s. See their errors in the admin."), _failures
+        _("Many jobs fail in %(names)s. See their errors in the admin."), _failures
     ),
     Kind.AWAITING_DEPLOY: Sentence(
-        _("Workers can't import %(names)s. This is normal during a deploy.")
+        _(
+            "Workers can't import %(names)s, or the jobs' arguments no longer fit. This is "
+            "normal during a deploy."
+        )
     ),
     Kind.BACKLOG: Sentence(_("Backlog in %(names)s."), _count, _main_task),
     Kind.PAUSED_TASK: Sentence(_("Paused tasks: %(names)s."), _count),
@@ -208,6 +224,7 @@ SENTENCES = {
         _("Dead letters of the last week: %(names)s. List them with manage.py nobroker dlq."),
         _count,
     ),
+    Kind.EXPIRED_JOBS: Sentence(_("Expired in the last day: %(names)s."), _count),
     Kind.SLOWER: Sentence(_("Slower than before: %(names)s."), _run_times),
     Kind.POLLING: Sentence(_("Polling with Retry: %(names)s.")),
 }

@@ -7,7 +7,7 @@ counts whether it was made by a worker, an HTTP client or plain SQL.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
@@ -39,6 +39,7 @@ class Head(NamedTuple):
     now: datetime
     can_expire: bool
     task: str
+    priority: int
 
 
 def without_worker(presence: Presence, heads: Mapping[str, Head]) -> dict[str, bool]:
@@ -88,20 +89,36 @@ def _has_expired_jobs(alias: str, queue: str, since: datetime, due_by: datetime)
     ).exists()
 
 
-def heads_of(alias: str, waiting: Iterable[Waiting]) -> dict[str, Head]:
+def heads_of(
+    alias: str, waiting: Iterable[Waiting], except_priorities: Collection[int] = ()
+) -> dict[str, Head]:
     """Return the longest-waiting due job of each queue."""
     ids = [pk for queue in waiting for pk in queue.heads]
     jobs: Any = Job.objects.using(alias).only(
-        "queue", "task", "available_at", "unknown_since", "expires_at", "progress_at"
+        "queue", "task", "available_at", "unknown_since", "expires_at", "progress_at", "priority"
     )
     heads: dict[str, Head] = {}
     for job in jobs.annotate(now=Now()).in_bulk(ids).values():
+        if job.priority in except_priorities:
+            continue
         # A job that workers keep postponing has been due since the first time.
         # One that a gate admitted keeps its old due time, but could not have started earlier.
         since = job.unknown_since or max(job.available_at, job.progress_at or job.available_at)
         if since <= (heads[job.queue].since if job.queue in heads else job.now):
-            heads[job.queue] = Head(job.pk, since, job.now, job.expires_at is not None, job.task)
+            can_expire = job.expires_at is not None
+            heads[job.queue] = Head(job.pk, since, job.now, can_expire, job.task, job.priority)
     return heads
+
+
+def moving_below_zero(alias: str, queue: str, since: datetime) -> set[int]:
+    """Return the negative priorities at which a queue's jobs have started or succeeded since."""
+    jobs: Any = Job.objects.using(alias).order_by()
+    running = jobs.filter(WrittenOut("state", (State.LEASED,)), leased_at__gt=since)
+    done = jobs.settled(State.DONE).filter(finished_at__gt=since).order_by("-finished_at")
+    lanes = chain(
+        *(rows.values_list("queue", "priority")[:RECENT_ROWS] for rows in (running, done))
+    )
+    return {priority for name, priority in lanes if name == queue and priority < 0}
 
 
 def _idle(alias: str, cutoffs: Mapping[str, datetime], known: Progress = ()) -> set[str]:

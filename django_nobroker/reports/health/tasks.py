@@ -1,4 +1,4 @@
-"""Checks of each task or handler: failures, crashes, missing code, run times and dead letters.
+"""Checks of each task or handler: failures, crashes, missing code, run times and lost jobs.
 
 Pausing a task ends the warnings about it, because somebody has acted on them.
 """
@@ -11,61 +11,39 @@ from typing import Any
 
 from ... import conf
 from ...clock import Ahead
-from ...exceptions import Interrupted, LeaseLost
-from ...models import Attempt, Job, State
-from ...outcomes import Retry
+from ...models import Job, State
+from ...transitions.moves import EXPIRED
 from ..schedules import DEPLOY_GRACE
 from ..statistics import periods, stats
-from . import backlogs
+from . import backlogs, slowdowns
 from .facts import Facts
-from .failures import FailedAttempt
+from .failures import LOST, FailedAttempt
 from .findings import Finding, Kind
-from .incidents import TOLERATED
 from .stalls import RECENT_ROWS
 
-RETRY, LOST, INTERRUPTED = (
-    f"{one.__module__}.{one.__name__}" for one in (Retry, LeaseLost, Interrupted)
-)
 # Deploys kill workers too, so a job is suspected only after it has lost N leases.
 CRASHES = 3
 # The suspicion ends once the job has been running or dead for N seconds.
 CRASHED_WITHIN = 900
-# The newest N tracebacks of a task that raises Retry are searched for another error.
-TRACEBACKS = 20
 
 
 def failing(facts: Facts) -> Iterator[Finding]:
-    """Find the tasks with many failed attempts. Polls and a killed worker are no failures."""
-    for one in facts.task_incidents.failing:
-        attempts = [
-            each for each in facts.failures_by_task.get(one.task, ()) if each.ended_at >= one.since
-        ]
-        queues = {each.queue for each in attempts} or {""}
-        if all(facts.is_paused(one.task, queue) for queue in queues):
+    """Find the tasks with many failed jobs, and those that only poll."""
+    for incident in facts.incidents:
+        task = incident.subject.task
+        queues = {job.queue for job in incident.jobs if job.id} or {""}
+        if not task or all(facts.is_paused(task, queue) for queue in queues):
             continue
-        figures = one.figures | {"failed_last_hour": one.failed_last_hour}
-        finding = Finding(Kind.FAILING_TASK, task=one.task, since=one.since, figures=figures)
-        if attempts:
-            # A job that has succeeded since no longer shows its error.
-            last = max(attempts, key=lambda each: (each.state != State.DONE, each.id))
-            finding.queue, finding.job = last.queue, last.job
-        if attempts and not one.during.dead:
-            raised = [each for each in attempts if each.error_class not in (LOST, INTERRUPTED)]
-            if not raised:
-                continue
-            if _are_polls(facts.alias, raised):
-                finding.kind = Kind.POLLING
-        yield finding
-
-
-def _are_polls(alias: str, attempts: Sequence[FailedAttempt]) -> bool:
-    """Return whether attempts raised Retry without an error behind it, but for a stray few."""
-    ids = [one.id for one in attempts if one.error_class == RETRY]
-    if len(ids) < (1 - TOLERATED) * len(attempts):
-        return False
-    # Python prints these words between chained exceptions.
-    chained = Attempt.objects.using(alias).filter(traceback__contains="above exception")
-    return chained.filter(pk__in=ids[-TRACEBACKS:]).count() <= TOLERATED * len(ids[-TRACEBACKS:])
+        example = max(incident.jobs, key=lambda job: job.id or 0)
+        yield Finding(
+            Kind.POLLING if incident.is_polling else Kind.FAILING_TASK,
+            example.queue,
+            task,
+            example.id,
+            since=incident.since,
+            figures=incident.figures | {"failed_last_hour": incident.failed_last_hour},
+            job_counts=incident.job_counts,
+        )
 
 
 def crashing(facts: Facts) -> Iterator[Finding]:
@@ -85,12 +63,12 @@ def crashing(facts: Facts) -> Iterator[Finding]:
 def _keeps_crashing(losses: Sequence[FailedAttempt]) -> bool:
     last = losses[-1]
     is_recent = last.age < CRASHED_WITHIN and last.state in (State.LEASED, State.DEAD)
-    # Requeueing a job resets its attempts.
+    # Requeueing a job resets its attempts, so losses before that don't count.
     return min(len(losses), last.attempts) >= CRASHES and (is_recent or last.state == State.READY)
 
 
 def unknown(facts: Facts) -> Iterator[Finding]:
-    """Find the tasks that workers can't import."""
+    """Find the tasks that workers can't import, or call with their jobs' arguments."""
     by_task = defaultdict(list)
     for share in facts.upcoming:
         if share.example.unknown_since and not facts.is_paused(share.task):
@@ -118,9 +96,8 @@ def _may_be_deploying(facts: Facts, job: Any) -> bool:
 
 def slower(facts: Facts) -> Iterator[Finding]:
     """Find the tasks whose median run time has risen."""
-    for one in facts.task_incidents.slow:
-        medians = {"seconds": one.during.run_time(50), "seconds_before": one.before.run_time(50)}
-        yield Finding(Kind.SLOWER, task=one.task, since=one.since, figures=one.figures | medians)
+    for slow in slowdowns.find(facts.alias, facts.now):
+        yield Finding(Kind.SLOWER, task=slow.task, since=slow.since, figures=slow.figures)
 
 
 def dead_letters(facts: Facts) -> list[Finding]:
@@ -130,17 +107,33 @@ def dead_letters(facts: Facts) -> list[Finding]:
 
 def count_dead(jobs: Any) -> list[Finding]:
     """Count the last week of these dead jobs by task, the most frequent first."""
-    dead = jobs.filter(finished_at__gt=Ahead(-periods.WEEK.seconds)).order_by("-finished_at", "-id")
-    rows = list(dead.values_list("pk", "task", "queue", "finished_at")[:RECENT_ROWS])
-    found: dict[str, Finding] = {}
+    rows = list(_newest(jobs, periods.WEEK))
+    return _by_task(Kind.DEAD_LETTERS, rows, or_more=len(rows) == RECENT_ROWS)
+
+
+def expired(facts: Facts) -> list[Finding]:
+    """Find the tasks whose jobs have expired in the last day."""
+    # The error has no index, so a filter on it would read all the cancelled jobs of that day.
+    rows = list(_newest(Job.objects.using(facts.alias).settled(State.CANCELLED), periods.DAY))
+    expired = [row for row in rows if row.error_class == EXPIRED["error_class"]]
+    return _by_task(Kind.EXPIRED_JOBS, expired, or_more=len(rows) == RECENT_ROWS)
+
+
+def _newest(jobs: Any, period: periods.Period) -> Any:
+    ended = jobs.filter(finished_at__gt=Ahead(-period.seconds)).order_by("-finished_at", "-id")
+    columns = ("id", "task", "queue", "error_class", "finished_at")
+    return ended.values_list(*columns, named=True)[:RECENT_ROWS]
+
+
+def _by_task(kind: Kind, rows: Sequence[Any], *, or_more: bool) -> list[Finding]:
+    findings: dict[str, Finding] = {}
     name_of = conf.current().task_or_handler
-    for pk, path, queue, time in rows:
-        task = name_of(path, queue)
-        if (one := found.get(task or queue)) is None:
-            figures = {"jobs": 0, "or_more": len(rows) == RECENT_ROWS, "last": time.isoformat()}
-            one = found[task or queue] = Finding(
-                Kind.DEAD_LETTERS, queue, task, pk, figures=figures
-            )
-        one.figures["jobs"] += 1
-        one.since = time
-    return sorted(found.values(), key=lambda one: -one.figures["jobs"])
+    for row in rows:
+        task = name_of(row.task, row.queue)
+        subject = task or row.queue
+        if subject not in findings:
+            figures = {"jobs": 0, "or_more": or_more, "last": row.finished_at.isoformat()}
+            findings[subject] = Finding(kind, row.queue, task, row.id, figures=figures)
+        findings[subject].figures["jobs"] += 1
+        findings[subject].since = row.finished_at
+    return sorted(findings.values(), key=lambda finding: -finding.figures["jobs"])

@@ -45,6 +45,7 @@ CHECKS: dict[Callable[[Facts], Iterable[Finding]], Depth] = {
     tasks.unknown: Depth.FULL,
     tasks.slower: Depth.FULL,
     tasks.dead_letters: Depth.FULL,
+    tasks.expired: Depth.FULL,
     pauses.of_tasks: Depth.FULL,
     pauses.of_queues: Depth.FULL,
     pauses.of_keys: Depth.FULL,

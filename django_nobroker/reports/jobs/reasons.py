@@ -181,8 +181,9 @@ MESSAGES = {
         "is normal while the transaction of an atomic job is open."
     ),
     WaitReason.UNKNOWN_TASK: _(
-        "Workers have been unable to import %(task)s since %(when)s. Check that the code is "
-        "deployed. The job becomes a dead letter if this lasts longer than %(grace)s."
+        "Since %(when)s, workers have been unable to import %(task)s, or to call it with this "
+        "job’s arguments. Deploy code that can run it. The job becomes a dead letter if this "
+        "lasts longer than %(grace)s."
     ),
     WaitReason.DELAYED: _("Scheduled for %(when)s."),
     WaitReason.MESSAGE: _("Waiting for the message “%(name)s”, with no timeout."),

@@ -14,6 +14,8 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import NamedTuple
 
+from django.db.models import Q, QuerySet
+
 from ...models import TaskInterval, TaskTotal
 from ...values.task_counts import COLUMNS, TaskCounts
 from .periods import Period
@@ -58,8 +60,6 @@ def report(
     period: Period,
     task: str | None = None,
     now: datetime | None = None,
-    *,
-    with_before: bool = True,
 ) -> TaskReport:
     """Return the figures of one task, or of all. Steps of less than an hour are kept for hours."""
     totals = list(TaskTotal.objects.using(alias).only("name", "since"))
@@ -68,7 +68,7 @@ def report(
     edges = period.edges(now or datetime.now(UTC))
     rows = TaskInterval.objects.using(alias).filter(
         minutes=length,
-        start__gte=edges[0] - timedelta(seconds=period.seconds if with_before else 0),
+        start__gte=edges[0] - timedelta(seconds=period.seconds),
     )
     if task is not None:
         rows = rows.filter(task=TaskTotal.id_of(task))
@@ -89,6 +89,18 @@ def report(
             before, *steps = (found[pk][place] for place in range(period.steps + 1))
             tasks[name] = TaskStats(steps, before)
     return TaskReport(tasks, edges, min((one.since for one in totals), default=None))
+
+
+def minutes_from(now: datetime) -> datetime:
+    """Return the time from which `intervals` has minutes: the start of the previous hour."""
+    return now.replace(minute=0, second=0, microsecond=0) - timedelta(hours=1)
+
+
+def intervals(alias: str, start: datetime, now: datetime) -> QuerySet[TaskInterval]:
+    """Return rows that count each attempt since `start` once: hours, and then minutes."""
+    hours = Q(minutes=TaskInterval.HOUR, start__gte=start, start__lt=minutes_from(now))
+    minutes = Q(minutes=TaskInterval.MINUTE, start__gte=minutes_from(now))
+    return TaskInterval.objects.using(alias).filter(hours | minutes)
 
 
 def total(steps: Iterable[TaskCounts]) -> TaskCounts:

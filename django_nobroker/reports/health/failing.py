@@ -1,0 +1,115 @@
+"""The rule for failing tasks, as a pure function.
+
+It counts jobs, not attempts, so one bad job is no incident however often it is retried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
+
+# A task is failing if N jobs have failed since its last success,
+IN_A_ROW = 3
+# or if at least N, and this share, of about its latest jobs have failed,
+LEAST = 5
+SHARE = 0.15
+LATEST = 100
+# or if it has had fewer than N successes, and a job has kept failing since the last one,
+RARE = 25
+# or if a job that keeps failing holds up others, and nothing has succeeded for this long.
+HELD_UP = 5 * MINUTE
+# N successes in a row end an incident.
+RECOVERED = 20
+# A failure is stored at once, but a worker saves its successes only every ten seconds.
+LAG = timedelta(seconds=15)
+
+
+class FailedJob(NamedTuple):
+    """A job that is retrying or dead, or that expired after failing."""
+
+    first_failed_at: datetime
+    # Whether it has ended, or failed several times.
+    keeps_failing: bool = False
+    # Whether the next jobs of its task can't run before it has succeeded.
+    holds_up: bool = False
+    # Whether it waits for a retry that it has asked for.
+    asked_for_retry: bool = False
+    died_at: datetime | None = None
+    # These are empty for a death that only the counters know.
+    id: int | None = None
+    queue: str = ""
+
+
+class Interval(NamedTuple):
+    """The attempts that ended in one minute or hour. Their order is unknown."""
+
+    start: datetime
+    end: datetime
+    done: int
+    failed: int = 0
+    dead: int = 0
+
+
+def failing_since(
+    jobs: Sequence[FailedJob], intervals: Sequence[Interval], now: datetime, *, has_workers: bool
+) -> datetime | None:
+    """Return since when a task has been failing, given its last day, or None if it isn't."""
+    successes = sorted((interval for interval in intervals if interval.done), reverse=True)
+    cutoff = now - LAG if has_workers else datetime.max.replace(tzinfo=now.tzinfo)
+    counted = [job for job in jobs if job.first_failed_at <= cutoff]
+    if since := _without_success(counted, successes, now) or _by_share(counted, successes):
+        return since
+    # The newest successes may be saved while the failures among them don't count yet. That
+    # lowers the share at the start of each minute, so judge the whole minutes before it too.
+    minute = cutoff.replace(second=0, microsecond=0)
+    earlier = [job for job in jobs if job.first_failed_at < minute]
+    if len(earlier) == len(jobs):
+        return None
+    return _by_share(earlier, [interval for interval in successes if interval.end <= minute])
+
+
+def _without_success(
+    jobs: Sequence[FailedJob], successes: Sequence[Interval], now: datetime
+) -> datetime | None:
+    """Judge the jobs that have failed since the last success."""
+    last = successes[0] if successes else Interval(now - DAY, now - DAY, 0)
+    in_a_row = [job for job in jobs if job.first_failed_at >= last.end]
+    is_rare = sum(interval.done for interval in successes) < RARE
+    if len(in_a_row) >= IN_A_ROW or (is_rare and any(job.keeps_failing for job in in_a_row)):
+        return min(job.first_failed_at for job in in_a_row)
+    if now - last.end < HELD_UP:
+        return None
+    # Such a job often fails in the same minute as the last success.
+    holders = [job for job in jobs if job.holds_up and job.first_failed_at >= last.start]
+    return min((job.first_failed_at for job in holders), default=None)
+
+
+def _by_share(jobs: Sequence[FailedJob], successes: Sequence[Interval]) -> datetime | None:
+    """Judge about the LATEST jobs, going back no further than to RECOVERED successes in a row."""
+    earlier = sorted(job.first_failed_at for job in jobs)
+    failed: list[datetime] = []
+    done = 0
+    streak = 0
+    for interval in successes:
+        while earlier and earlier[-1] >= interval.end:
+            failed.append(earlier.pop())
+            streak = 0
+        done += interval.done
+        streak += interval.done
+        # An hour hides the order of its jobs, and must not revive an incident that ended in it.
+        if interval.end - interval.start >= HOUR and streak >= RECOVERED and len(failed) < LEAST:
+            return None
+        while earlier and earlier[-1] >= interval.start:
+            failed.append(earlier.pop())
+            streak = 0
+        if streak >= RECOVERED or len(failed) + done >= LATEST:
+            break
+    else:
+        failed += earlier
+    is_failing = len(failed) >= max(LEAST, SHARE * (len(failed) + done))
+    return min(failed) if is_failing else None

@@ -1,0 +1,61 @@
+"""Gives a failed attempt to the job that repeats it, for a framework whose retry is a new job.
+
+The job that failed is done, and may be deleted at once. The attempt is only a record, so it must
+never cost the retry.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from django.db import Error, connections, transaction
+
+from .. import conf, sql
+from ..models import COUNT_LIMIT, Attempt, Job
+from ..tasks.secrets import secret_positions
+from ..values.failures import MAX_MESSAGE, MAX_TRACEBACK, Failure, clean
+from ..values.redaction import Redactor
+
+logger = logging.getLogger("django_nobroker")
+
+# No lease has this fence.
+INHERITED = 0
+
+
+def pass_on(failed: Job, successor: Job, failure: Failure, number: int) -> None:
+    """Write the attempt in the caller's transaction. Raise only if that must be repeated."""
+    alias = successor._state.db or ""
+    connection = connections[alias]
+    try:
+        with transaction.atomic(using=alias):
+            _attempt(failed, successor, failure, number).save(using=alias)
+    except Exception as error:
+        must_repeat = isinstance(error, Error) and sql.dialect(connection).is_newer_row(error)
+        if connection.needs_rollback or must_repeat:
+            raise
+        logger.warning(
+            "The retry of %s is enqueued without its last error: %s",
+            failed,
+            type(error).__name__,
+            extra={"job_id": failed.id, "queue": failed.queue},
+        )
+
+
+def _attempt(failed: Job, successor: Job, failure: Failure, number: int) -> Attempt:
+    # A text is masked by the secrets in its job's payload, and a retry may have other arguments.
+    keys = conf.current().secret_keys
+    positions = secret_positions(failed.task, keys)
+    before = Redactor(keys).learn(failed.payload_text, keys, positions)
+    after = Redactor(keys).learn(successor.payload_text, keys, positions)
+    gone = before.without(after)
+    hide = gone.hide if gone else str
+    return Attempt(
+        job_id=successor.pk,
+        fence=INHERITED,
+        number=min(number, COUNT_LIMIT),
+        worker=failed.leased_by,
+        started_at=failed.leased_at,
+        error_class=failure.error_class,
+        message=clean(hide(failure.message), MAX_MESSAGE),
+        traceback=clean(hide(failure.traceback), MAX_TRACEBACK),
+    )
