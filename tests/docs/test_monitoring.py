@@ -5,15 +5,22 @@ import re
 import shutil
 import subprocess
 import tempfile
+from io import StringIO
 from pathlib import Path
 from unittest import skipUnless
 
+from django.core.management import CommandError
 from django.test import SimpleTestCase, TestCase, override_settings
 from django.urls import include, path
 
+from django_nobroker.clock import Ahead
+from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import metrics
+from django_nobroker.reports.health import Kind, Level
+from tests.support.commands import nobroker
+from tests.support.reports import fail_jobs
 
-from .pages import DOCS
+from .pages import DOCS, cells, page
 
 FOLDER = DOCS / "how-to" / "monitoring"
 ALERTS = FOLDER / "alerts.yml"
@@ -24,7 +31,7 @@ SERIES = {
     'nobroker_jobs{queue="%s",state="ready"}': {"unserved": "5", "slow": "5", "paused": "5"},
     'nobroker_queue_unserved{queue="%s"}': {"unserved": "1", "slow": "0", "paused": "0"},
     'nobroker_queue_paused{queue="%s"}': {"unserved": "0", "slow": "0", "paused": "1"},
-    'nobroker_oldest_due_seconds{queue="%s"}': {"unserved": "9", "slow": "900", "paused": "900"},
+    'nobroker_oldest_due_seconds{queue="%s"}': {"unserved": "9", "slow": "960", "paused": "960"},
     'nobroker_jobs_dead_total{queue="%s"}': {"slow": "7", "dying": "0x20 1+1x10"},
     'nobroker_task_attempts_failed_total{task="%s"}': {
         "mail": "0+9x40",
@@ -66,7 +73,7 @@ EXPECTED = {
     ),
     "NobrokerJobsWait": (
         {"queue": "slow", "severity": "page"},
-        "A job in the queue slow has waited for 15m 0s.",
+        "A job in the queue slow has waited for 16m 0s.",
     ),
     "NobrokerDeadLetters": (
         {"queue": "dying", "severity": "ticket"},
@@ -78,6 +85,34 @@ EXPECTED = {
     ),
     "NobrokerNoMetrics": ({"severity": "page"}, "No web server answers nobroker/metrics."),
 }
+
+
+class HealthTests(TestCase):
+    def test_guide_shows_what_the_command_prints(self):
+        [block] = page("docs/how-to/monitor.md").of("console")
+        command, *shown = block.text.strip().split("\n")
+        WorkerProcess.objects.create(
+            identity="web-1:4711", queues="*", concurrency=4, quiet_until=Ahead(900)
+        )
+        fail_jobs("shop.tasks.charge", dead=False)
+        output = StringIO()
+        with self.assertRaises(CommandError) as caught:
+            nobroker(*command.split()[4:], stdout=output)
+        printed = [*output.getvalue().splitlines(), f"CommandError: {caught.exception}"]
+        for line, expected in zip(printed, shown, strict=True):
+            pattern = re.escape(expected).replace("…", ".*").replace("17", r"\d+")
+            self.assertRegex(line, "^" + pattern.replace(r"2\ s\ ago", ".* ago") + "$")
+
+    def test_reference_lists_each_kind_under_its_level(self):
+        warnings = [kind for kind in Kind if kind.level == Level.WARNING]
+        for heading, kinds in {
+            "Problems": [kind for kind in Kind if kind.level == Level.PROBLEM],
+            "Strict warnings": [kind for kind in warnings if kind.is_urgent],
+            "Other warnings": [kind for kind in warnings if not kind.is_urgent],
+            "Notes": [kind for kind in Kind if kind.level == Level.NOTE],
+        }.items():
+            listed = cells(page("docs/reference/health.md").section(heading))
+            self.assertCountEqual(listed, [kind.key for kind in kinds])
 
 
 class MetricTests(TestCase):
@@ -146,10 +181,22 @@ class AlertTests(SimpleTestCase):
         ]
         self.assert_alerts(series, {"NobrokerDeadLetters": EXPECTED["NobrokerDeadLetters"]})
 
-    def assert_alerts(self, series, expected):
+    def test_task_that_fails_in_bursts_fires_but_one_killed_worker_does_not(self):
+        failed = {"mail": "0x14 500x14 1000x14 1500x14 2000x14", "killed": "0x24 50x60"}
+        series = [
+            {"series": f'nobroker_task_{counter}_total{{task="{task}"}}', "values": values}
+            for task in failed
+            for counter, values in (("attempts_failed", failed[task]), ("jobs_done", "0x90"))
+        ]
+        for time in ("56m", "62m", "70m"):
+            self.assert_alerts(
+                series, {"NobrokerTaskFailing": EXPECTED["NobrokerTaskFailing"]}, time
+            )
+
+    def assert_alerts(self, series, expected, time="25m"):
         alerts = [
             {
-                "eval_time": "25m",
+                "eval_time": time,
                 "alertname": name,
                 "exp_alerts": [{"exp_labels": labels, "exp_annotations": {"summary": told}}],
             }

@@ -35,10 +35,11 @@ groups:
         annotations:
           summary: "No worker serves the queue {{ $labels.queue }}, where {{ $value }} jobs are due."
 
+      # 900 is the default MAX_WAIT.
       - alert: NobrokerJobsWait
         expr: |
           max by (job, cluster, namespace, env, queue) (
-            nobroker_oldest_due_seconds > 600 unless nobroker_queue_paused == 1
+            nobroker_oldest_due_seconds > 900 unless nobroker_queue_paused == 1
           )
         for: 2m
         labels: { severity: page }
@@ -46,11 +47,16 @@ groups:
           summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}."
 
       # Retry counts as a failure. Let a task poll with Snooze, or exclude it with {task!="..."}.
+      # The second part is for a task that runs in bursts, and fails in two half hours in a row.
       - alert: NobrokerTaskFailing
         expr: |
           max by (job, cluster, namespace, env, task) (
             increase(nobroker_task_attempts_failed_total[10m]) >= 3
               > 4 * increase(nobroker_task_jobs_done_total[10m])
+            or
+            increase(nobroker_task_attempts_failed_total[30m]) >= 3
+              > 4 * increase(nobroker_task_jobs_done_total[30m])
+              and increase(nobroker_task_attempts_failed_total[30m] offset 30m) >= 3
           )
         # As long as the window, so that one killed worker doesn't fire it.
         for: 10m
