@@ -233,16 +233,21 @@ class WordTests(SearchCase):
         self.assertEqual(set(self.notes("send_invoice").values()), {""})
 
     def test_confirmation_shows_the_job_that_only_its_id_matched(self):
+        older = Queue().enqueue_many([0] * 20)
         job = Queue().enqueue({}, subject="auth.user:other")
         self.client.force_login(self.root)
         data = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": job.pk}
-        for more, rows in ((2, 3), (10, 1)):
+        # In the second selection, the job is at neither end.
+        for more, rows in ((2, 3), (20, 11)):
+            Job.objects.filter(pk__in=[one.pk for one in older[: more - 2]]).update(
+                payload_text=str(job.pk)
+            )
             Queue().enqueue_many([job.pk] * more)
             page = self.client.post(f"{JOBS}?q={job.pk}", data)
             self.assertContains(page, "Matched by its job ID", count=1)
             self.assertContains(page, "auth.user:other")
             self.assertContains(page, "nobroker-call", count=rows)
-        self.assertContains(page, "<strong>default</strong>: 13<")
+        self.assertContains(page, "<strong>default</strong>: 41<")
 
     def test_no_word_confirms_a_guess_at_a_secret(self):
         job = ended(

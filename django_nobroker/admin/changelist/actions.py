@@ -35,6 +35,7 @@ from ...reports import figures
 from ...reports.errors import causes
 from ...reports.figures import Moment, about, counted, number
 from ...reports.jobs.states import stored_as
+from ...reports.search.word_search import WordSearch
 from ..operations import (
     CANCEL,
     DISCARD,
@@ -309,13 +310,14 @@ def _question(
     plan: Plan,
     form: forms.Form,
 ) -> HttpResponse:
+    examples = _abridged(plan, pages.current_list(request).search).narrowed(jobs)
     context = {
         **operation.asked(plan.count, is_estimate=plan.is_estimate),
         **coverage(pages, request),
         "is_estimate": plan.is_estimate,
         **scope(plan.narrowed(jobs), names_pauses=operation.starts),
         **_period(plan, jobs),
-        **listed(pages, request, plan.narrowed(jobs), plan.count, lists_all=not plan.is_estimate),
+        **listed(pages, request, examples, plan.count, lists_all=not plan.is_estimate),
         "summary": operation.note(plan.narrowed(jobs)),
         "form": form,
         "causes_url": _causes_url(pages, request),
@@ -325,6 +327,17 @@ def _question(
     }
     shown: HttpResponse = pages.render(request, "question", context)
     return shown
+
+
+def _abridged(plan: Plan, search: WordSearch | None) -> Plan:
+    """Keep only the IDs that a confirmation may show, because a query with thousands is slow."""
+    if plan.is_estimate:
+        # Its IDs are those of all jobs that may have the cause.
+        return plan
+    ids = [*plan.ids[:MAX_LISTED], *plan.ids[-MAX_LISTED:]]
+    if search and search.pk and search.pk in plan.ids:
+        ids.append(search.pk)
+    return replace(plan, ids=ids)
 
 
 def _period(plan: Plan, jobs: Any) -> dict[str, Any]:
