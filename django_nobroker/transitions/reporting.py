@@ -38,8 +38,9 @@ class Deferred:
     newest: Report | None = None
     # The last report that the worker has written. Only the worker sets it.
     saved: Report | None = None
-    # What a library's threads last learned of the lease, and when they may ask again.
+    # False once the worker, or a library's thread, has found that the lease has ended.
     is_held = True
+    # When a library's thread may ask the database for that again.
     next_check = 0.0
 
     def __init__(self, is_managed_thread: Callable[[], bool]) -> None:
@@ -79,7 +80,8 @@ def _check_lease(alias: str, job: Job) -> bool:
         # Set first, so that other threads don't connect while this one waits for the server.
         deferred.next_check = monotonic() + CHECK_EVERY
         with suppress(InterfaceError, OperationalError):
-            deferred.is_held = _is_held(alias, job)
+            if not _is_held(alias, job):
+                deferred.is_held = False
     return deferred.is_held
 
 
@@ -92,8 +94,9 @@ def _record_despite_outage(connection: BaseDatabaseWrapper, job: Job, report: Re
             raise
     # A broken connection stays open. Otherwise, the handler's next query would silently run in a
     # new session, without the locks and settings of the old one.
-    job.deferred_progress.newest = report
-    return True
+    deferred: Deferred = job.deferred_progress
+    deferred.newest = report
+    return deferred.is_held
 
 
 def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:

@@ -357,6 +357,24 @@ class ThreadTests(ProgressCase):
 
         self.assertEqual(self.finish(handler).progress_note, "lost")
 
+    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 3})
+    def test_handler_without_a_connection_learns_of_its_cancellation(self):
+        raised = []
+
+        def is_lost(job):
+            try:
+                self.report_while_refused(job)
+            except LeaseLost:
+                raised.append(True)
+            return raised
+
+        def handler(job):
+            Queue().cancel(id=job.id)
+            eventually(lambda: is_lost(job))
+
+        self.finish(handler, "cancelled")
+        self.assertEqual(raised, [True])
+
     def test_connection_is_closed_if_the_lease_is_lost(self):
         def report(job):
             with self.assertRaises(LeaseLost):
