@@ -7,10 +7,12 @@ cancelled and is named, because a person can still retry it but can't take back 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
+from django.db import DatabaseError, Error
 from django.db.models import Q
 
 from django_nobroker import transitions
@@ -41,57 +43,114 @@ class Cancellation:
     def __init__(self, verb: Verb, alias: str) -> None:
         self._verb = verb
         self._alias = alias
+        self._filters: dict[str, str] = {}
 
     def timed(self, cancel: Callable[..., int], *args: Any, **kwargs: Any) -> int:
         """Call `cancel`, which may be one of several parts of the cancellation."""
-        self.since = self.since or database_time(self._alias)
+        if self.since is None:
+            self._filters = self._repeatable_filters()
+            self.since = database_time(self._alias)
         return cancel(*args, **kwargs)
+
+    def _repeatable_filters(self) -> dict[str, str]:
+        options = self._verb.options
+        filters = {name: options[name] for name in FILTERS if options[name] is not None}
+        if like := filters.pop("like", None):
+            # A cause depends on the jobs that are compared, so it would be another one next time.
+            [pk] = selection.named(self._alias, [str(like)], options["queue"])
+            example = Job.objects.using(self._alias).only("queue", "task").get(pk=pk)
+            filters["queue"] = example.queue
+            if example.task:
+                filters["task"] = example.task
+        return filters
 
     def print_undo(self) -> None:
         """Print the command, unless nothing was cancelled or the jobs were named."""
         options = self._verb.options
         if self.since is None or options["jobs"] or not options["verbosity"]:
             return
-        before = database_time(self._alias) + CLOCK_STEP
+        period = [f"--since={self.since.isoformat()}"]
+        # The cancellation may have ended with a lost connection.
+        with suppress(Error):
+            before = database_time(self._alias) + CLOCK_STEP
+            period.append(f"--before={before.isoformat()}")
         # With "=", a value that starts with a hyphen isn't taken for an option.
-        filters = [f"--{name}={options[name]}" for name in FILTERS if options[name] is not None]
-        period = [f"--since={self.since.isoformat()}", f"--before={before.isoformat()}"]
+        filters = [f"--{name}={value}" for name, value in self._filters.items()]
         command = self._verb.command_line("retry", "--keep-times", *filters, *period)
         self._verb.stdout.flush()
         self._verb.warn(f"To undo this, run:\n  {command}")
 
 
+class _Dependants:
+    """The jobs that were cancelled since --since, because they wait for the jobs of an undo."""
+
+    def __init__(self, parents: JobQuerySet, options: dict[str, Any]) -> None:
+        self._alias = parents.db
+        self._since = selection.parse_time(options["since"]) if options["since"] else None
+        # Found at once, because the filters no longer match a parent when it is requeued.
+        self._gates = dependants.gates_after(parents) if self._since else set()
+        if self._since and options["batch"] is not None:
+            # Cancelling a batch also cancels the dependants of its members that were done.
+            self._gates |= dependants.gates_of(selection.find_batch(parents.db, options["batch"]))
+
+    def find(self, condition: Q) -> set[int]:
+        """Return the IDs of those that meet a condition. Workers may still be cancelling more."""
+        since = Q(finished_at__gte=self._since) if self._since else Q()
+        return dependants.find_cancelled(self._alias, self._gates, since & condition)
+
+    def revive(self) -> int:
+        """Requeue those that no worker held, unless they wait for a job that stays cancelled."""
+        among = self.find(~cancellations.HELD)
+        return dependants.revive(self._alias, self._gates, among=among) if among else 0
+
+
 def undo(verb: Verb, jobs: JobQuerySet) -> None:
     """Confirm, requeue dead or cancelled jobs at their times, and say which jobs are left out."""
-    options = verb.options
-    if options["jobs"]:
-        stopped = jobs
-    else:
-        stopped = _without_merged_and_expired(verb, jobs)
-        jobs = _without_held(verb, stopped)
+    are_named = bool(verb.options["jobs"])
+    if not are_named:
+        jobs = _without_merged_and_expired(verb, jobs)
+    waiting = _Dependants(jobs, verb.options)
+    held = waiting.find(cancellations.HELD)
+    if not are_named:
+        held.update(jobs.filter(cancellations.HELD).values_list("pk", flat=True))
+        jobs = jobs.exclude(cancellations.HELD)
+    _warn_of_held(verb, held)
     for caution in cancellations.count_cancelled(jobs).cautions():
         verb.warn(caution)
-    since = selection.parse_time(options["since"]) if options["since"] else None
-    # Found first, because the filters no longer match a job once it is requeued.
-    gates = _gates_of_dependants(stopped, options["batch"]) if since else set()
-    waiting = dependants.cancelled_since(jobs.db, gates, since) if since else set()
 
     total, requeue = verb.count_for_question(jobs, partial(transitions.requeue, keep_times=True))
-    if not (total or waiting):
+    has_dependants = bool(waiting.find(~cancellations.HELD))
+    if not (total or has_dependants):
         verb.say("No jobs matched, so nothing was retried.", retried=0)
         return
-    others = " and their cancelled dependants" if waiting else ""
+    others = " and their cancelled dependants" if has_dependants else ""
     verb.ask(f"Requeue {counted(total)}{others}, keeping scheduled times?")
-    revive = partial(dependants.revive, jobs.db, gates, among=waiting)
-    try:
-        count = verb.change(jobs, requeue, total, "retried", "job")
-    except KeyboardInterrupt:
-        # Running the command again wouldn't find the dependants of the jobs that are requeued.
-        revive()
-        raise
-    count += revive()
+    count = verb.change(jobs, partial(_restore, requeue, waiting), total, "retried", "job")
     verb.say(f"{counted(count)} retried.", retried=count)
-    warn_of_left_out(verb, jobs, waiting)
+    warn_of_left_out(verb, jobs, waiting.find(~cancellations.HELD))
+
+
+def _restore(
+    requeue: Callable[..., int],
+    waiting: _Dependants,
+    jobs: JobQuerySet,
+    on_progress: Callable[[int], None],
+) -> int:
+    """Requeue the jobs and their dependants; return how many."""
+    count = 0
+    # A job may wait for a dependant that the filters don't match, so repeat while any returns.
+    while True:
+        try:
+            count += requeue(jobs, on_progress=lambda more, done=count: on_progress(done + more))
+        except (KeyboardInterrupt, DatabaseError):
+            # Running the command again wouldn't find the dependants of the requeued jobs.
+            with suppress(Error):
+                waiting.revive()
+            raise
+        revived = waiting.revive()
+        if not revived:
+            return count
+        count += revived
 
 
 def _without_merged_and_expired(verb: Verb, jobs: JobQuerySet) -> JobQuerySet:
@@ -114,26 +173,16 @@ def _without_merged_and_expired(verb: Verb, jobs: JobQuerySet) -> JobQuerySet:
     return jobs
 
 
-def _without_held(verb: Verb, jobs: JobQuerySet) -> JobQuerySet:
-    """Leave out the jobs that a worker held, and print their IDs."""
-    ids = sorted(jobs.filter(cancellations.HELD).values_list("pk", flat=True))
-    if ids:
-        since = [f"--since={verb.options['since']}"] if verb.options["since"] else []
-        command = verb.command_line("retry", "--keep-times", *since, "ID")
-        verb.warn(
-            f"Leaving out {counted(len(ids))} that a worker held, which may have finished anyway: "
-            f"{' '.join(map(str, ids))}\n"
-            f"Check whether each did its work. If it didn't, run:\n  {command}"
-        )
-    return jobs.exclude(cancellations.HELD)
-
-
-def _gates_of_dependants(jobs: JobQuerySet, batch: str | None) -> set[str]:
-    gates = dependants.gates_after(jobs)
-    if batch is not None:
-        # Cancelling a batch also cancels the dependants of its members that were done.
-        gates |= dependants.gates_of(selection.find_batch(jobs.db, batch))
-    return gates
+def _warn_of_held(verb: Verb, ids: Collection[int]) -> None:
+    if not ids:
+        return
+    since = [f"--since={verb.options['since']}"] if verb.options["since"] else []
+    command = verb.command_line("retry", "--keep-times", *since, "ID")
+    verb.warn(
+        f"Leaving out {counted(len(ids))} that a worker held, which may have finished anyway: "
+        f"{' '.join(map(str, sorted(ids)))}\n"
+        f"Check whether each did its work. If it didn't, run:\n  {command}"
+    )
 
 
 def warn_of_left_out(verb: Verb, jobs: JobQuerySet, more: Collection[int] = ()) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -34,7 +33,7 @@ def gates_of(batch: Batch) -> set[str]:
 
 def gates_after(jobs: JobQuerySet) -> set[str]:
     """Return the gates at which other jobs wait for these."""
-    parents = jobs.filter(gated=True).order_by().values("pk")
+    parents = jobs.order_by().values("pk")
     return _gates_behind(jobs.db, Q(InIds("job", parents)))
 
 
@@ -81,11 +80,11 @@ def cancel(batch: Batch, withholding: Withholding, *, terminate: bool = False) -
     return count
 
 
-def cancelled_since(alias: str, gates: Collection[str], since: datetime) -> set[int]:
-    """Return the IDs of the jobs behind these gates that a dependency has cancelled since then."""
+def find_cancelled(alias: str, gates: Collection[str], condition: Q) -> set[int]:
+    """Return the IDs of the jobs behind these gates that a dependency has cancelled."""
     found: set[int] = set()
     for ids in downstream(alias, gates):
-        jobs = _cancelled_by_dependency(alias, ids).filter(finished_at__gte=since)
+        jobs = _cancelled_by_dependency(alias, ids).filter(condition)
         found.update(jobs.values_list("pk", flat=True))
     return found
 

@@ -102,6 +102,42 @@ class UndoTests(VerbCase):
         self.assertEqual([*map(state_of, dependants)], ["cancelled"] * 2)
         self.assertEqual(as_json(*undo, "--yes"), {"retried": 2})
 
+    def test_running_dependant_of_a_batch_stays_cancelled(self):
+        with Batch() as batch:
+            member = self.queue.enqueue(1, batch=batch)
+            pending = self.queue.enqueue(2, batch=batch, delay=DAY)
+        receipt = Queue("receipts").enqueue(3, after=member)
+        self.queue.ack(self.queue.lease_one())
+        admit()
+        self.assertEqual(Queue("receipts").lease_one(), receipt)
+        said = warnings_of(*cancel("--batch", batch.id))
+        self.assertRegex(said, rf"1 job that a worker held.*: {receipt.pk}\n")
+        self.assertEqual([state_of(pending), state_of(receipt)], ["ready", "cancelled"])
+
+    def test_chain_that_leaves_the_filter_and_returns_is_restored(self):
+        job = None
+        for queue in ("mail", "reports", "mail", "reports", "mail"):
+            job = Queue(queue).enqueue(1, after=job)
+        undo = cancel("-q", "mail")
+        admit()
+        self.assertEqual(as_json(*undo, "--yes"), {"retried": 5})
+
+    def test_dependant_that_is_cancelled_during_the_question_is_restored(self):
+        receipt = Queue("receipts").enqueue(2, after=self.queue.enqueue(1))
+        undo = cancel("-q", "mail")
+        with mock.patch.object(base.Verb, "ask", lambda verb, question: admit()):
+            self.assertEqual(as_json(*undo), {"retried": 2})
+        self.assertEqual(state_of(receipt), "ready")
+
+    def test_cancellation_of_a_cause_is_undone(self):
+        self.queue.enqueue_many(range(3))
+        errors = ("No route to order 4711", "No route to order 4712", "Card declined")
+        for job, error in zip(jobs := self.queue.lease(3), errors, strict=True):
+            self.queue.nack(job, error=ValueError(error), delay=DAY)
+        undo = cancel("--like", str(jobs[0].pk))
+        self.assertIn("--queue=mail", undo)
+        self.assertEqual(as_json(*undo, "--yes"), {"retried": 2})
+
     def test_interrupted_cancellation_and_undo_lose_nothing(self):
         parents = self.queue.enqueue_many(range(3))
         for parent in parents:
@@ -182,11 +218,12 @@ class HistoryTests(VerbCase):
         queue.enqueue(1, delay=self.random.randint(1, 30) * DAY, **self.gates(), **options)
 
     def chain(self, queue, **options):
-        """Only the first job has the subject."""
+        """The filter matches only some of the later jobs."""
         jobs = [queue.enqueue(0, **options)]
         for _ in range(self.random.randint(1, 3)):
             parents = self.random.sample(jobs, k=self.random.randint(1, len(jobs)))
-            jobs.append(queue.enqueue(1, after=parents))
+            subject = self.random.choice([SUBJECT, None])
+            jobs.append(queue.enqueue(1, after=parents, subject=subject))
         return jobs
 
     def merged(self, queue, **options):

@@ -44,11 +44,9 @@ class Command(Verb):
         cancellation = Cancellation(self, alias)
         try:
             self._cancel(alias, options, cancellation)
-        except KeyboardInterrupt:
-            # Whoever presses Ctrl-C has probably just noticed a mistake.
+        finally:
+            # After Ctrl-C or an error, some of the jobs may already be cancelled.
             cancellation.print_undo()
-            raise
-        cancellation.print_undo()
 
     def _cancel(self, alias: str, options: dict[str, Any], cancellation: Cancellation) -> None:
         terminate = options["terminate"]
