@@ -6,8 +6,8 @@ telling the planner to use indexes, and only the statements that ask for it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from django.db import Error, OperationalError
@@ -45,8 +45,7 @@ def fetch(connection: Any, sql: str, params: Sequence[Any], *, prepare: bool = F
     parameters are, and add it to `tests.plans.test_prepared`.
     """
     preparer: Preparer | None = getattr(connection, "_nobroker_preparer", None)
-    # In a transaction, a refused statement couldn't be repeated.
-    if prepare and preparer and connection.get_autocommit() and preparer.is_ready(connection):
+    if prepare and preparer and preparer.is_ready(connection):
         try:
             return _fetch_prepared(connection, sql, params)
         except Error as error:
@@ -54,6 +53,24 @@ def fetch(connection: Any, sql: str, params: Sequence[Any], *, prepare: bool = F
     with connection.cursor() as cursor:
         cursor.execute(sql, params)
         return cursor.fetchall()
+
+
+@contextmanager
+def repeatable(connection: Any) -> Iterator[None]:
+    """Let `fetch` prepare in the transaction that the block begins.
+
+    A refused statement aborts that transaction with OperationalError, so the caller must repeat it.
+    Nothing is prepared in other transactions, which may be those of the project's log handlers.
+    """
+    preparer: Preparer | None = getattr(connection, "_nobroker_preparer", None)
+    if preparer is None or Preparer.was_refused_in_transaction or not connection.get_autocommit():
+        yield
+        return
+    preparer.is_repeatable = preparer.is_ready(connection)
+    try:
+        yield
+    finally:
+        preparer.is_repeatable = False
 
 
 def reset_planner(connection: Any) -> None:
@@ -65,12 +82,19 @@ def reset_planner(connection: Any) -> None:
 class Preparer:
     """Decides for each session of one connection whether it prepares statements."""
 
+    # For the whole process, or each new connection would lose a transaction in the same way.
+    was_refused_in_transaction = False
+
     def __init__(self) -> None:
         self._session: Any = None
         self._is_ready = self._is_reset = False
+        # Whether the current transaction is `repeatable`.
+        self.is_repeatable = False
 
     def is_ready(self, connection: Any) -> bool:
         """Return whether the current session prepares, and if so, configure its planner."""
+        if not connection.get_autocommit():
+            return self.is_repeatable
         if self._session is not connection.connection:
             self._session, self._is_ready = connection.connection, False
             try:
@@ -102,6 +126,9 @@ class Preparer:
         if cause.diag.source_function == STALE_PLAN:
             # The worker replaces the connection, and the next session prepares again.
             raise OperationalError("a migration has changed a column's type") from error
+        if not connection.get_autocommit():
+            Preparer.was_refused_in_transaction = True
+            raise OperationalError("the server has refused a prepared statement") from error
         self._is_ready = False
         _configure_planner(connection, "DEFAULT")
 

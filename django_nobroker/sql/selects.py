@@ -1,7 +1,8 @@
 """SELECTs whose conditions are written in SQL, for queries that are sent for every job.
 
 The ORM takes longer to build such a query than the database takes to answer it. Columns are still
-selected and converted by their fields.
+selected and converted by their fields. Workers prepare these queries, so each needs a condition or
+an order that only one index has: see `preparing.fetch`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from django.db.models.base import ModelState
 
 from ..fields import UTCDateTimeField
 from .assignments import job_compiler
+from .preparing import fetch
 
 M = TypeVar("M", bound=Model)
 
@@ -31,9 +33,7 @@ def select(
 ) -> list[Any]:
     """Return rows of these fields; booleans may be 0 or 1. `clauses` follows the table's name."""
     head, converted = _compile(connection.alias, model, names, settings.USE_TZ)
-    with connection.cursor() as cursor:
-        cursor.execute(head + clauses, params)
-        rows = [*map(list, cursor.fetchall())]
+    rows = [*map(list, fetch(connection, head + clauses, params, prepare=True))]
     for index, field in converted:
         for row in rows:
             if (value := row[index]) is not None:

@@ -18,6 +18,7 @@ from ..clock import Now
 from ..models import Job, KeyControl, State, Ticket
 from .assignments import compile_expression, job_compiler
 from .base import Dialect
+from .preparing import fetch
 from .selects import placeholders, select, select_instances
 
 # SQLite allows 500 terms in a compound SELECT.
@@ -80,7 +81,8 @@ def read_tickets(
     condition, params = dialect.one_of("job", jobs)
     if kinds:
         condition += f" AND kind IN ({placeholders(kinds)})"
-    clauses = f" WHERE {condition} {connection.ops.limit_offset_sql(0, most) if most else ''}"
+    limit = connection.ops.limit_offset_sql(0, most) if most else ""
+    clauses = f" WHERE {condition} ORDER BY job {limit}"
     params += map(str, kinds)
     return select_instances(connection, Ticket, _TICKET_FIELDS, clauses, params)
 
@@ -91,7 +93,7 @@ def with_tickets(
     """Return those of these jobs that have a ticket."""
     condition, params = dialect.one_of("job", jobs)
     # No index has the kind. Without it, PostgreSQL might read all of the index of gates.
-    rows = select(connection, Ticket, ("job", "kind"), f" WHERE {condition}", params)
+    rows = select(connection, Ticket, ("job", "kind"), f" WHERE {condition} ORDER BY job", params)
     return {job for job, _ in rows}
 
 
@@ -145,7 +147,7 @@ def gates_with(
 ) -> set[str]:
     """Return those of these gates that have a ticket in one of these states."""
     condition, params = dialect.one_of_texts("gate", gates)
-    clauses = f" WHERE {condition} AND state IN ({placeholders(states)})"
+    clauses = f" WHERE {condition} AND state IN ({placeholders(states)}) ORDER BY gate"
     params += map(str, states)
     return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
 
@@ -162,16 +164,15 @@ def count_holders(
   WHERE {is_named} AND state = '{Ticket.State.HOLDING}' AND {{}}
   ORDER BY gate, job, id) held"""
     alike = f"gate, {quote('mode')}, queue, {quote('rank')}"
+    # With `t.id = oldest`, a plan that was made for an empty table may read a whole other index.
     query = f"""SELECT {alike},
   (SELECT j.state = '{State.READY}' FROM {jobs} j WHERE j.id = job), COUNT(*), MAX(job), NULL
 FROM {held.format(f"{alike}, job", "job > 0")} GROUP BY 1, 2, 3, 4, 5
 UNION ALL SELECT gate, '', '', 0, NULL, size, NULL,
-  (SELECT t.{quote("period")} FROM {tickets} t WHERE t.id = oldest)
+  (SELECT t.{quote("period")} FROM {tickets} t WHERE t.id >= oldest ORDER BY t.id LIMIT 1)
 FROM (SELECT gate, COUNT(*) AS size, MIN(id) AS oldest
   FROM {held.format("gate, id", "job IS NULL")} GROUP BY gate) reserved"""
-    with connection.cursor() as cursor:
-        cursor.execute(query, [*params, *params])
-        return list(map(Holders._make, cursor.fetchall()))
+    return list(map(Holders._make, fetch(connection, query, [*params, *params], prepare=True)))
 
 
 def waiting_queues(
@@ -249,10 +250,9 @@ def _read_each(
         queries = [(dialect.ticket_lines.format(select.format(*fields)), [json.dumps(lines)])]
     found: dict[Line, list[Any]] = {}
     for query, params in queries:
-        with connection.cursor() as cursor:
-            cursor.execute(query, params)
-            for position, *row in sorted(cursor.fetchall(), key=lambda row: row[0]):
-                found.setdefault(lines[position], []).append(row)
+        rows = fetch(connection, query, params, prepare=True)
+        for position, *row in sorted(rows, key=lambda row: row[0]):
+            found.setdefault(lines[position], []).append(row)
     return found
 
 

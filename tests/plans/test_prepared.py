@@ -11,9 +11,10 @@ from unittest import skipUnless
 from django.db import connection
 from django.test import TestCase, TransactionTestCase
 
-from django_nobroker import Queue, sql
+from django_nobroker import Limit, Queue, Rate, sql
 from django_nobroker.consuming.leasing import controls_query, read_controls
 from django_nobroker.transitions import settle, sweep
+from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.timer import WorkerTimer
 from tests.support.preparing import as_worker, needs_preparing, prepared
 from tests.support.statements import execute
@@ -28,6 +29,9 @@ TYPES = {int: "bigint", float: "double precision", list: "text[]"}
 TICKET_INDEXES = {
     "nobroker_ticket_check": "check_at",
     "nobroker_ticket_gate": "gate",
+    "nobroker_ticket_job": "job",
+    "nobroker_ticket_line": "gate",
+    "nobroker_ticket_queue": "gate",
     "nobroker_ticket_state": "state",
 }
 
@@ -98,6 +102,20 @@ class PreparedTests(OnTables, TestCase):
         self.assert_by(plans)
 
 
+def send_statements_of_rounds():
+    """Send each form of the statements that rounds prepare, and those that settle gated jobs."""
+    queue, dialect = Queue("gated"), sql.dialect(connection)
+    queue.enqueue_many(range(3), limit=Limit(1), rate=Rate(5), ordered="gated")
+    for settle_job in (queue.ack, queue.nack):
+        run_round(ALIAS)
+        [job] = queue.lease()
+        settle_job(job)
+    # A job that doesn't exist is read again, without a lock.
+    run_round(ALIAS, [job.id + 1000])
+    sql.with_tickets(dialect, connection, [job.id])
+    sql.read_waiters(dialect, connection, [sql.Line("limit:erp", "", "waiting", 5, "gated")])
+
+
 def send_frequent_statements():
     """Send each form of the statements that a worker prepares."""
     lane, mark = sql.Lane("none", 0, 0), sql.Watermark(datetime.now(UTC))
@@ -111,6 +129,7 @@ def send_frequent_statements():
     timer = WorkerTimer(ALIAS)
     timer.check(1, must_ask=True)
     timer.seconds_to_next()
+    send_statements_of_rounds()
     for size, skips in product((1, 10), (True, False)):
         jobs = held(size)
         settle.extend(ALIAS, [(job, 60.0) for job in jobs], wait=not skips)
@@ -146,6 +165,9 @@ class GrowingTableTests(TransactionTestCase):
 
     def assert_bounded(self, node):
         self.assertNotRegex(str(node.get("Sort Key")), r"available_at|check_at|\bstate\b")
+        if node.get("Relation Name") == "nobroker_key":
+            # Two indexes have the gate: the primary key, and Django's index for LIKE.
+            self.assertIn("gate", node.get("Index Cond", ""), node)
         if "Scan" in node["Node Type"] and node["Relation Name"] in self.indexes:
             index = node.get("Index Name")
             self.assertIn(index, self.indexes[node["Relation Name"]], node)

@@ -59,7 +59,7 @@ def run_round(
 ) -> Admissions | None:
     """Run a round for the tickets due `since`, and these jobs; return None if one is running."""
     connection, idleness = connections[alias], idleness or Idleness()
-    with sql.dialect(connection).short_transaction(connection):
+    with sql.repeatable(connection), sql.dialect(connection).short_transaction(connection):
         if (locked := _lock(alias)) is None:
             return None
         now, has_aside = locked
@@ -88,7 +88,7 @@ def _lock_query(alias: str, use_tz: bool) -> sql.Precompiled:
     skip = connections[alias].features.has_select_for_update_skip_locked
     locked = GateLock.objects.using(alias).select_for_update(skip_locked=skip)
     columns = locked.annotate(now=Now(), has_aside=markers.any_marked())
-    return sql.Precompiled.of(columns.values_list("now", "has_aside"))
+    return sql.Precompiled.of(columns.values_list("now", "has_aside"), prepare=True)
 
 
 def _read_aside(alias: str, idleness: Idleness) -> Aside:

@@ -11,7 +11,8 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from django.db.models import Exists, Q, Value
+from django.db.models import Exists, Q, Subquery, Value
+from django.db.models.lookups import IsNull
 
 from ... import sql
 from ...clock import Now
@@ -65,7 +66,9 @@ def _names(alias: str) -> sql.Precompiled:
 
 def any_marked() -> Q:
     """Return the condition that `read` finds something."""
-    return Q(Exists(QueueControl.objects.all())) | Q(Exists(current()))
+    # Not EXISTS, which drops the order that leaves a prepared statement only one index.
+    first = Subquery(current().order_by("gate").values("pk")[:1])
+    return Q(Exists(QueueControl.objects.all())) | Q(IsNull(first, False))
 
 
 def read(alias: str) -> Marked:
