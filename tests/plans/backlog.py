@@ -1,6 +1,7 @@
 """A backlog that uses every feature, and what workers, a site and operators do with it."""
 
 from datetime import timedelta
+from unittest import mock
 
 from django.utils import timezone
 
@@ -13,6 +14,7 @@ from django_nobroker.transitions import pause_task, resume_task, throttle_task
 from django_nobroker.transitions.gates import controls
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.values.chunks import chunked
+from django_nobroker.worker.claiming import leases
 from django_nobroker.worker.execution.pipeline import run_attempt
 from tests.support.workbench import Bench
 
@@ -121,11 +123,14 @@ class Backlog:
         pause_task(ALIAS, echo)
         throttle_task(ALIAS, echo, 2)
 
+    @mock.patch.object(leases, "LOOK_AHEAD_WINDOW", SIZE // 30)
     def hold(self):
-        bench = Bench(queues=["held"], concurrency=5)
-        for _ in range(3):
-            self._advance_clock(10)
-            poll(bench)
+        # The jobs in the second queue also have a limit of their own.
+        for queue in ("held", "key"):
+            bench = Bench(queues=[queue], concurrency=5)
+            for _ in range(3):
+                self._advance_clock(10)
+                poll(bench)
 
     def resume(self):
         resume_task(ALIAS, echo)

@@ -104,6 +104,15 @@ class HotStatements(Quiet):
                 self.assert_by(plans, LANE, PRIMARY, in_order=True)
                 self.assert_along_lane(plans)
 
+    def test_claim_that_looks_past_held_tasks(self):
+        lane = lanes()[0]
+        until = sql.dialect(connection).mark_ahead(connection, lane, None, 20)
+        for payloads in (True, False):
+            with self.subTest(payloads=payloads), explained() as plans:
+                claim(lane, 10, payloads=payloads, until=until, without=["shop.a", "shop.b"])
+            self.assert_by(plans, LANE, PRIMARY, in_order=True)
+            self.assert_along_lane(plans)
+
     def test_claim_that_checks_the_last_scan(self):
         if not sql.dialect(connection).checks_seen:
             self.skipTest("the lanes are read before each claim")
