@@ -141,22 +141,24 @@ def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False)
 
 
 def _apply(alias: str, outcomes: list[Outcome], skip_locked: bool) -> set[int]:
-    moved = _move(alias, outcomes[0].move, outcomes, skip_locked)
-    failed = [outcome for outcome in outcomes if outcome.has_attempt and outcome.job.id in moved]
-    if failed:
-        Attempt.objects.using(alias).bulk_create(map(_attempt, failed), batch_size=ATTEMPTS)
-    if state := ENDINGS.get(outcomes[0].move.name):
-        held = [outcome.job for outcome in outcomes if outcome.job.id in moved]
-        endings.ended(alias, state, list(moved), held)
-    if gated := [v for v in outcomes if v.job.gated and v.job.id in moved]:
+    move = outcomes[0].move
+    moved = _move(alias, move, outcomes, skip_locked)
+    applied = [outcome for outcome in outcomes if outcome.job.id in moved]
+    attempts = [_attempt(outcome) for outcome in applied if outcome.has_attempt]
+    if attempts:
+        Attempt.objects.using(alias).bulk_create(attempts, batch_size=ATTEMPTS)
+    if state := ENDINGS.get(move.name):
+        endings.ended(alias, state, list(moved), [outcome.job for outcome in applied])
+    gated = [outcome for outcome in applied if outcome.job.gated]
+    if gated:
         inbox.settled(alias, gated)
-    if outcomes[0].move is SNOOZE:
+    if move is SNOOZE:
         controls.pause_for(alias, gated)
-        messages.suspended(alias, [v for v in outcomes if v.job.id in moved])
-    for outcome in outcomes:
-        if outcome.follow_up and outcome.job.id in moved:
+        messages.suspended(alias, applied)
+    for outcome in applied:
+        if outcome.follow_up:
             outcome.follow_up()
-    forgotten = [v.job.id for v in outcomes if v.forget and v.job.id in moved]
+    forgotten = [outcome.job.id for outcome in applied if outcome.forget]
     if forgotten:
         sql.dialect(connections[alias]).delete(Job.objects.using(alias), forgotten)
     return moved
