@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any
 
-from django import forms
 from django.contrib import messages
 from django.core.exceptions import ValidationError
 from django.db import transaction
@@ -21,7 +20,7 @@ from ..reports import batches, figures, gates
 from ..reports.access import may
 from ..transitions.gates.controls import stored
 from ..transitions.gates.task_controls import known_gates
-from . import databases, journal, task_controls
+from . import control_forms, databases, journal, task_controls
 from .changelist.lists import JobListAdmin
 from .display import cells
 from .pages import BaseAdmin
@@ -133,7 +132,7 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
     pages.check_access(request, "pause_key" if action in ("pause", "resume") else "resize_key")
     try:
         with transaction.atomic(using=databases.current()):
-            if done := _apply(request, action, name):
+            if done := _apply(control_forms.parse(request, "set"), name):
                 journal.record(request, [(KeyControl(gate=gates.Gate(name).shown), done)])
     except QueueError as error:
         messages.error(request, str(error))
@@ -147,20 +146,18 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
     return redirect(pages.address("gate", gates.Gate(name).slug))
 
 
-def _apply(request: HttpRequest, action: str, name: str) -> str:
+def _apply(control: control_forms.Control, name: str) -> str:
     """Return what was done, or "" if nothing was."""
     alias = databases.current()
-    if action == "pause":
-        seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
-        transitions.pause_key(alias, name, seconds, by=request.user.get_username()[:KEY_LENGTH])
-        return _("Paused for %s.") % figures.duration(seconds) if seconds else _("Paused.")
-    if action == "resume":
+    if control.action == "pause":
+        transitions.pause_key(alias, name, control.seconds, by=control.by[:KEY_LENGTH])
+        return control.paused_message
+    if control.action == "resume":
         return _("Resumed.") if transitions.resume_key(alias, name) else ""
-    if action == "set":
-        count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
-        transitions.resize_key(alias, name, count)
-        return _("Set the count to %s.") % figures.number(count)
-    if action == "reset":
+    if control.action == "set":
+        transitions.resize_key(alias, name, control.slots)
+        return _("Set the count to %s.") % figures.number(control.slots)
+    if control.action == "reset":
         transitions.resize_key(alias, name, None)
         return _("Reset the count to that of the newest job.")
     return ""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from django import forms
 from django.contrib import messages
 from django.contrib.admin.utils import quote
 from django.core.exceptions import ValidationError
@@ -22,7 +21,7 @@ from ..reports.access import may
 from ..tasks.databases import job_databases
 from ..transitions.gates.holding import task_gate
 from ..transitions.gates.task_controls import known_gates
-from . import databases, journal
+from . import control_forms, databases, journal
 from .pages import BaseAdmin
 
 PERMISSION = "pause_key"
@@ -56,13 +55,14 @@ def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
                     "Ask someone who can see all jobs of the task."
                 )
             )
-        done = _apply(request, databases.current(), task)
+        asked = control_forms.parse(request, "throttle")
+        done = _apply(asked, databases.current(), task)
     except QueueError as error:
         messages.error(request, str(error))
     except ValidationError as error:
         messages.error(request, " ".join([_("Nothing was done."), *error.messages]))
     else:
-        if done := _apply_elsewhere(request, task) or done:
+        if done := _apply_elsewhere(request, asked, task) or done:
             journal.record(request, [(KeyControl(gate=task_gate(task)), done)])
             messages.success(request, done)
         else:
@@ -96,27 +96,26 @@ def _sees_all_jobs(pages: BaseAdmin, request: HttpRequest, task: str) -> bool:
     return any(visible.using(alias).exists() for alias in aliases)
 
 
-def _apply_elsewhere(request: HttpRequest, task: str) -> str:
+def _apply_elsewhere(request: HttpRequest, asked: control_forms.Control, task: str) -> str:
     done = ""
     for alias in job_databases():
         if alias != databases.current() and may(request, PERMISSION, alias):
             try:
-                done = _apply(request, alias, task) or done
+                done = _apply(asked, alias, task) or done
             except Error as error:
                 text = _("Nothing was changed in the database “%(alias)s”: %(error)s")
                 messages.error(request, text % {"alias": alias, "error": error})
     return done
 
 
-def _apply(request: HttpRequest, alias: str, task: str) -> str:
+def _apply(asked: control_forms.Control, alias: str, task: str) -> str:
     """Return what was done, or "" if nothing was."""
-    action, by = request.POST.get("action"), request.user.get_username()
-    if action == "pause":
-        seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
-        transitions.pause_task(alias, task, seconds, by=by)
-        return _("Paused for %s.") % figures.duration(seconds) if seconds else _("Paused.")
-    if action == "throttle":
-        count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
-        transitions.throttle_task(alias, task, count, by=by)
-        return _("Throttled to %s at a time.") % figures.number(count)
-    return _("Resumed.") if action == "resume" and transitions.resume_task(alias, task) else ""
+    if asked.action == "pause":
+        transitions.pause_task(alias, task, asked.seconds, by=asked.by)
+        return asked.paused_message
+    if asked.action == "throttle":
+        transitions.throttle_task(alias, task, asked.slots, by=asked.by)
+        return _("Throttled to %s at a time.") % figures.number(asked.slots)
+    if asked.action == "resume" and transitions.resume_task(alias, task):
+        return _("Resumed.")
+    return ""

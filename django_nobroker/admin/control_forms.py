@@ -1,0 +1,41 @@
+"""Reads the buttons that pause, resume and resize a key or a task."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from django import forms
+from django.http import HttpRequest
+from django.utils.translation import gettext as _
+
+from ..reports import figures
+
+
+class Control(NamedTuple):
+    """What a user has asked for."""
+
+    action: str
+    by: str
+    # The length of a pause; None if it lasts until a resume.
+    seconds: float | None = None
+    # The new count of a key or a throttle.
+    slots: int = 0
+
+    @property
+    def paused_message(self) -> str:
+        """The message for a pause that has begun."""
+        if self.seconds:
+            return _("Paused for %s.") % figures.duration(self.seconds)
+        return _("Paused.")
+
+
+def parse(request: HttpRequest, count_action: str) -> Control:
+    """Return the posted control, or raise ValidationError. `count_action` needs a count."""
+    control = Control(request.POST.get("action", ""), request.user.get_username())
+    if control.action == "pause":
+        seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
+        return control._replace(seconds=seconds)
+    if control.action == count_action:
+        count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
+        return control._replace(slots=count)
+    return control
