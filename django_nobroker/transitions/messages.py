@@ -62,9 +62,7 @@ def send(
     def send_all() -> dict[int, str]:
         reached: dict[int, str] = {}
         with transaction.atomic(using=alias):
-            if dialect.has_single_writer:
-                # SQLite may refuse a transaction that reads before it writes.
-                Message.objects.using(alias).filter(pk=0).update(value=None)
+            dialect.take_write_lock(connections[alias])
             for jobs in _recipients(alias, ids):
                 reached |= {pk: jobs[pk].state for pk in _send(alias, jobs, name, text, replace)}
             if reached and compat.in_test_case(connection):

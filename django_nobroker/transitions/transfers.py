@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from django.db import connections
-from django.db.models import F
 
 from .. import conf, sql
 from ..models import Job, JobQuerySet, State
@@ -66,9 +65,7 @@ def export_jobs(jobs: JobQuerySet, write: Callable[[Iterable[Job]], None]) -> It
             yield from dialect.with_ids(jobs, ids[start : start + LOADED_AT_ONCE]).order_by("pk")
 
     def move(ids: list[int]) -> int:
-        if dialect.has_single_writer:
-            # On SQLite, only a write takes the lock.
-            dialect.update(jobs, ids, {"fence": F("fence")})
+        dialect.take_write_lock(connections[jobs.db])
         write(load(ids))
         return endings.delete(jobs, ids)
 

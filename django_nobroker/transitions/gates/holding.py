@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from django.db import connections, transaction
-from django.db.models import F, Q
+from django.db.models import Q
 
 from ... import sql, tasks
 from ...clock import Shifted
@@ -135,10 +135,8 @@ class TaskFilter:
 
     def _issue(self, gate: str, locked: list[int]) -> int:
         """Give each of these jobs a ticket, and block those that are waiting."""
-        dialect, connection, jobs = self._dialect, self._connection, Job.objects.using(self._alias)
-        if dialect.has_single_writer:
-            # SQLite may refuse a transaction that reads before it writes.
-            dialect.update(jobs.all(), locked[:1], {"gated": F("gated")})
+        dialect, connection = self._dialect, self._connection
+        dialect.take_write_lock(connection)
         # Another worker may have issued tickets before these jobs were locked.
         ids = self._without_ticket(gate, locked) if locked else []
         if not ids:
