@@ -25,7 +25,7 @@ from tests.task_samples import add
 # The permission of each action, by the model whose pages offer it.
 JOB_ACTIONS = {
     **dict.fromkeys(["retry", "restart", "rerun", "run_now", "priority", "resume"], "retry_job"),
-    **dict.fromkeys(["cancel", "terminate", "skip"], "cancel_job"),
+    **dict.fromkeys(["cancel", "terminate", "stop", "skip"], "cancel_job"),
     "discard": "discard_job",
     "export": "view_job",
     "export_csv": "view_job",
