@@ -13,11 +13,11 @@ from functools import partial
 from typing import Any
 
 from django.db import DatabaseError, Error
-from django.db.models import Q
+from django.db.models import Exists, OuterRef, Q
 
 from django_nobroker import transitions
 from django_nobroker.exceptions import JobMerged
-from django_nobroker.models import Job, JobQuerySet, State
+from django_nobroker.models import Job, JobQuerySet, State, Ticket
 from django_nobroker.reports.jobs import cancellations
 from django_nobroker.reports.search import selection
 from django_nobroker.transitions import dependants
@@ -112,7 +112,10 @@ def undo(verb: Verb, jobs: JobQuerySet) -> None:
     waiting = _Dependants(jobs, verb.options)
     held = waiting.find(cancellations.HELD)
     if not are_named:
-        held.update(jobs.filter(cancellations.HELD).values_list("pk", flat=True))
+        # Whoever has skipped a job has already decided that it needn't run.
+        skipped = Ticket.objects.filter(job=OuterRef("pk"), state=Ticket.State.SKIPPED)
+        undecided = jobs.filter(cancellations.HELD, ~Exists(skipped))
+        held.update(undecided.values_list("pk", flat=True))
         jobs = jobs.exclude(cancellations.HELD)
     _warn_of_held(verb, held)
     for caution in cancellations.count_cancelled(jobs).cautions():
@@ -123,7 +126,7 @@ def undo(verb: Verb, jobs: JobQuerySet) -> None:
     if not (total or has_dependants):
         verb.say("No jobs matched, so nothing was retried.", retried=0)
         return
-    others = " and their cancelled dependants" if has_dependants else ""
+    others = " and the cancelled dependants" if has_dependants else ""
     verb.ask(f"Requeue {counted(total)}{others}, keeping scheduled times?")
     count = verb.change(jobs, partial(_restore, requeue, waiting), total, "retried", "job")
     verb.say(f"{counted(count)} retried.", retried=count)
@@ -179,9 +182,11 @@ def _warn_of_held(verb: Verb, ids: Collection[int]) -> None:
     since = [f"--since={verb.options['since']}"] if verb.options["since"] else []
     command = verb.command_line("retry", "--keep-times", *since, "ID")
     verb.warn(
-        f"Leaving out {counted(len(ids))} that a worker held, which may have finished anyway: "
+        f"Leaving out {counted(len(ids))} that a worker held, which may have finished or may still "
+        "be running: "
         f"{' '.join(map(str, sorted(ids)))}\n"
-        f"Check whether each did its work. If it didn't, run:\n  {command}"
+        "Wait until each has had time to end, and check in your data whether it did its work. "
+        f"If it didn't, run:\n  {command}"
     )
 
 
@@ -194,6 +199,6 @@ def warn_of_left_out(verb: Verb, jobs: JobQuerySet, more: Collection[int] = ()) 
         left.update(others.values_list("pk", flat=True))
     if left:
         verb.warn(
-            f"Left out {counted(len(left))} waiting for a cancelled job. Retry or skip that job "
-            "first."
+            f"Left out {counted(len(left))} waiting for a cancelled job. Retry or skip that job, "
+            "and then run this command again."
         )

@@ -70,6 +70,16 @@ class UndoTests(VerbCase):
         self.assertIn("1 job may have started", warnings_of(*by_id))
         self.assertEqual([*map(state_of, jobs)], ["ready"] * 3)
 
+    def test_second_undo_restores_the_dependant_of_a_job_that_was_skipped(self):
+        held = self.queue.enqueue(1)
+        receipt = self.queue.enqueue(2, after=held)
+        self.queue.lease_one()
+        undo = cancel("-q", "mail")
+        self.assertIn("run this command again", warnings_of(*undo))
+        nobroker("skip", str(held.pk), "--yes")
+        self.assertEqual(warnings_of(*undo), "")
+        self.assertEqual([state_of(held), state_of(receipt)], ["cancelled", "ready"])
+
     def test_merged_and_expired_jobs_run_only_if_they_are_named(self):
         _, merged = [self.queue.enqueue(1, unique=Unique()) for _ in range(2)]
         expired = self.queue.enqueue(2, expires=1, limit=Limit(1))
