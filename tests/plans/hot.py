@@ -106,12 +106,14 @@ class HotStatements(Quiet):
 
     def test_claim_that_looks_past_held_tasks(self):
         lane = lanes()[0]
-        until = sql.dialect(connection).mark_ahead(connection, lane, None, 20)
+        last = list(lane.jobs(ALIAS)[:20])[-1]
+        until = sql.Watermark(last.available_at, last.id)
         for payloads in (True, False):
             with self.subTest(payloads=payloads), explained() as plans:
                 claim(lane, 10, payloads=payloads, until=until, without=["shop.a", "shop.b"])
             self.assert_by(plans, LANE, PRIMARY, in_order=True)
-            self.assert_along_lane(plans)
+            # The window ends at a time and an ID, except on SQLite.
+            self.assert_along_lane(plans, *(["id"] if connection.vendor != "sqlite" else []))
 
     def test_claim_that_checks_the_last_scan(self):
         if not sql.dialect(connection).checks_seen:
