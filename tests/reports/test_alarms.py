@@ -12,6 +12,7 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Attempt, WorkerProcess
 from django_nobroker.reports import health
 from django_nobroker.reports.health import Depth, Facts, Kind, failed_jobs, failures, tasks
+from django_nobroker.reports.health.incidents import find as find_incidents
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.moves import EXPIRED
 from tests.support import incidents
@@ -151,6 +152,48 @@ class FailedJobTests(Quiet, TestCase):
         with mock.patch.object(failed_jobs, "read", side_effect=AssertionError):
             result = health.judge(Facts("default", depth=Depth.PROBE))
         self.assertEqual(result.failing, ["default"])
+
+
+class BatchTests(Quiet, TestCase):
+    """A task that runs all its jobs at once, checked in the hours afterwards."""
+
+    def setUp(self):
+        super().setUp()
+        self.start = ago(3 * 60).replace(minute=0, second=0, microsecond=0)
+
+    def at(self, minutes):
+        return self.start + timedelta(minutes=minutes)
+
+    def red_hours(self):
+        """Return the hours after the start, up to 26, at which the task is failing."""
+        attempts = failures.latest("default", 24 * HOUR)
+        return [
+            hour
+            for hour in range(2, 27)
+            if find_incidents("default", self.at(60 * hour + 5), attempts, has_workers=False)
+        ]
+
+    def test_one_bad_job_is_never_an_incident(self):
+        count_attempts(PAY, done=[1] * 1000, at=self.at(59))
+        [job] = fail_jobs(PAY, count=1, attempts=21, at=self.at(60))
+        alter(job, finished_at=self.at(130))
+        self.assertEqual(self.red_hours(), [])
+
+    def test_outage_in_the_hour_of_the_last_success_lasts_while_minutes_are_kept(self):
+        count_attempts(PAY, done=[1] * 25, at=self.at(1))
+        fail_jobs(PAY, count=30, at=self.at(5))
+        self.assertEqual(self.red_hours(), [2, 3, 4, 5])
+
+    def test_outage_in_a_later_hour_lasts_for_a_day(self):
+        count_attempts(PAY, done=[1] * 25, at=self.at(1))
+        fail_jobs(PAY, count=30, at=self.at(70))
+        self.assertEqual(self.red_hours(), [*range(2, 26)])
+
+    def test_success_after_a_dead_periodic_job_ends_the_incident_for_good(self):
+        job_id = "nobroker.schedule:pay 2026-01-31T12:00:00+00:00"
+        fail_jobs(PAY, count=1, attempts=3, at=self.at(5), job_id=job_id)
+        count_attempts(PAY, done=[1], at=self.at(20))
+        self.assertEqual(self.red_hours(), [])
 
 
 class LowPriorityTests(TestCase):

@@ -70,7 +70,7 @@ def read(alias: str, now: datetime, attempts: Sequence[FailedAttempt]) -> Failed
     for row in rows.values():
         task = conf.current().task_or_handler(row.task, row.queue)
         job = FailedJob(
-            first_failed_at=max(_first_failure(row, first_failures.get(row.id)), now - DAY),
+            first_failed_at=_first_failure(row, first_failures.get(row.id)),
             keeps_failing=bool(row.finished_at) or _failures(row) >= REPEATED,
             holds_up=row.id in holders,
             asked_for_retry=row.error_class == RETRY and not row.finished_at,

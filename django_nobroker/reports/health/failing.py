@@ -19,7 +19,7 @@ IN_A_ROW = 3
 LEAST = 5
 SHARE = 0.15
 LATEST = 100
-# or if it has had fewer than N successes, and a job has kept failing since the last one,
+# or if it has fewer than N successes a day, and a job has kept failing since the last one,
 RARE = 25
 # or if a job that keeps failing holds up others, and nothing has succeeded for this long.
 HELD_UP = 5 * MINUTE
@@ -27,6 +27,8 @@ HELD_UP = 5 * MINUTE
 RECOVERED = 20
 # A failure is stored at once, but a worker saves its successes only every ten seconds.
 LAG = timedelta(seconds=15)
+# Of a job that has been failing for longer than this, only this much history is read.
+LONGEST = 7 * DAY
 
 
 class FailedJob(NamedTuple):
@@ -55,14 +57,29 @@ class Interval(NamedTuple):
     dead: int = 0
 
 
+def history_start(jobs: Sequence[FailedJob], now: datetime) -> datetime:
+    """Return how far back `failing_since` needs the intervals: a day before the first failure.
+
+    A job counts for a day after its death. Without the successes that surrounded its first failure,
+    one bad job of yesterday's batch would look like a rare task that has stopped working.
+    """
+    first = min((job.first_failed_at for job in jobs), default=now)
+    return max(first, now - LONGEST) - DAY
+
+
 def failing_since(
     jobs: Sequence[FailedJob], intervals: Sequence[Interval], now: datetime, *, has_workers: bool
 ) -> datetime | None:
-    """Return since when a task has been failing, given its last day, or None if it isn't."""
+    """Return since when a task has been failing, or None if it isn't."""
     successes = sorted((interval for interval in intervals if interval.done), reverse=True)
     cutoff = now - LAG if has_workers else datetime.max.replace(tzinfo=now.tzinfo)
     counted = [job for job in jobs if job.first_failed_at <= cutoff]
-    if since := _without_success(counted, successes, now) or _by_share(counted, successes):
+    if since := _without_success(counted, successes, now):
+        return since
+    # The failures of earlier days aren't known, so their successes would lower the share.
+    start = min([now - DAY, *(job.first_failed_at for job in jobs)])
+    successes = [interval for interval in successes if interval.end > start]
+    if since := _by_share(counted, successes):
         return since
     # The newest successes may be saved while the failures among them don't count yet. That
     # lowers the share at the start of each minute, so judge the whole minutes before it too.
@@ -77,16 +94,27 @@ def _without_success(
     jobs: Sequence[FailedJob], successes: Sequence[Interval], now: datetime
 ) -> datetime | None:
     """Judge the jobs that have failed since the last success."""
-    last = successes[0] if successes else Interval(now - DAY, now - DAY, 0)
+    never = datetime.min.replace(tzinfo=now.tzinfo) + DAY
+    last = successes[0] if successes else Interval(never, never, 0)
     in_a_row = [job for job in jobs if job.first_failed_at >= last.end]
-    is_rare = sum(interval.done for interval in successes) < RARE
-    if len(in_a_row) >= IN_A_ROW or (is_rare and any(job.keeps_failing for job in in_a_row)):
+    # Counted up to the last success, so that a task doesn't become rare while it has no jobs.
+    daily = sum(interval.done for interval in successes if interval.end > last.end - DAY)
+    keeps_failing = any(job.keeps_failing for job in in_a_row)
+    if len(in_a_row) >= IN_A_ROW or (daily < RARE and keeps_failing):
         return min(job.first_failed_at for job in in_a_row)
     if now - last.end < HELD_UP:
         return None
-    # Such a job often fails in the same minute as the last success.
-    holders = [job for job in jobs if job.holds_up and job.first_failed_at >= last.start]
+    holders = [job for job in jobs if job.holds_up and _may_follow(job, last)]
     return min((job.first_failed_at for job in holders), default=None)
+
+
+def _may_follow(job: FailedJob, success: Interval) -> bool:
+    """Return whether a job that holds up others may have first failed after this success."""
+    if job.died_at:
+        # An hour hides the order of its jobs, and must not revive an incident that ended in it.
+        return job.first_failed_at >= success.end - MINUTE
+    # Such a job often fails in the same minute as the last success.
+    return job.first_failed_at >= success.start
 
 
 def _by_share(jobs: Sequence[FailedJob], successes: Sequence[Interval]) -> datetime | None:

@@ -6,16 +6,16 @@ The figures of the other tasks aren't read, because a monitor may ask every few 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
 from ... import conf
-from ...models import Attempt, Minute, TaskTotal
+from ...models import Attempt, Minute, TaskInterval, TaskTotal
 from ..statistics import task_stats
 from . import failed_jobs
 from .failed_jobs import Subject
-from .failing import DAY, HOUR, LATEST, MINUTE, FailedJob, Interval, failing_since
+from .failing import DAY, HOUR, LATEST, MINUTE, FailedJob, Interval, failing_since, history_start
 from .failures import RETRY, FailedAttempt
 from .findings import JobCounts
 
@@ -50,10 +50,14 @@ def find(
     tasks.update(_tasks_with_deaths(alias, now, unread))
     queues = {subject.queue for subject in failed.by_subject if subject.queue}
     queues.update(name for name, _ in failed.unread_deaths if conf.current().has_http_workers(name))
+
+    def start_of(subject: Subject) -> datetime:
+        return history_start(failed.by_subject.get(subject, []), now)
+
+    histories = _of_tasks(alias, now, {task: start_of(Subject(task)) for task in tasks})
+    histories |= _of_queues(alias, {queue: start_of(Subject("", queue)) for queue in queues})
     incidents = []
-    for subject, intervals in (
-        _of_tasks(alias, now, tasks) | _of_queues(alias, now, queues)
-    ).items():
+    for subject, intervals in histories.items():
         jobs = failed.by_subject.get(subject, [])
         jobs = [*jobs, *_counted_deaths(jobs, intervals, unread)]
         if (since := failing_since(jobs, intervals, now, has_workers=has_workers)) is None:
@@ -80,6 +84,7 @@ def _incident(
     is_polling: bool,
 ) -> Incident:
     jobs = [job for job in jobs if job.first_failed_at >= since]
+    since = max(since, now - DAY)
     during = [interval for interval in intervals if interval.end > since]
     done = sum(interval.done for interval in during)
     failed = sum(interval.failed for interval in during)
@@ -118,29 +123,68 @@ def _tasks_with_deaths(alias: str, now: datetime, minutes: Collection[datetime])
     return list(totals.values_list("name", flat=True))
 
 
-def _of_tasks(alias: str, now: datetime, tasks: Collection[str]) -> dict[Subject, list[Interval]]:
-    """Return the last day of these tasks, if workers have counted it."""
-    if not tasks:
+def _of_tasks(
+    alias: str, now: datetime, starts: Mapping[str, datetime]
+) -> dict[Subject, list[Interval]]:
+    """Return the intervals of each task since its start, if workers have counted it."""
+    if not starts:
         return {}
     others = TaskTotal.id_of(TaskTotal.OTHERS)
-    rows = task_stats.intervals(alias, now - DAY, now)
-    rows = rows.filter(task__in=[*map(TaskTotal.id_of, tasks), others])
+    rows = task_stats.intervals(alias, min(starts.values()) - HOUR, now)
+    by_id = _by_task_id(rows.filter(task__in=[*map(TaskTotal.id_of, starts), others]))
+    _split_last_good_hours(alias, now, by_id)
+    histories = {}
+    for task, start in starts.items():
+        counted = by_id[TaskTotal.id_of(task)] or by_id[others]
+        if intervals := [interval for interval in counted if interval.end > start]:
+            histories[Subject(task)] = intervals
+    return histories
+
+
+def _by_task_id(rows: Any) -> defaultdict[int, list[Interval]]:
     by_id = defaultdict(list)
     for pk, start, length, *counts in rows.values_list("task", "start", "minutes", *_COUNTS):
         by_id[pk].append(Interval(start, start + length * MINUTE, *counts))
-    by_task = {task: by_id[TaskTotal.id_of(task)] or by_id[others] for task in tasks}
-    return {Subject(task): intervals for task, intervals in by_task.items() if intervals}
+    return by_id
 
 
-def _of_queues(alias: str, now: datetime, queues: Collection[str]) -> dict[Subject, list[Interval]]:
-    """Return the last day of these queues, if their workers count successes.
+def _split_last_good_hours(alias: str, now: datetime, by_id: dict[int, list[Interval]]) -> None:
+    """Replace the hour of each task's last success by its minutes, as long as those are kept.
+
+    The hour doesn't say whether its failures came after that success, as when a batch breaks off.
+    """
+    kept_from = now - TaskInterval.KEPT_FOR[TaskInterval.MINUTE]
+    hours = {}
+    for pk, intervals in by_id.items():
+        last = max((interval for interval in intervals if interval.done), default=None)
+        if last and last.failed and last.end - last.start == HOUR and last.start > kept_from:
+            hours[pk] = last
+    if not hours:
+        return
+    rows = TaskInterval.objects.using(alias).filter(
+        minutes=TaskInterval.MINUTE,
+        start__gte=min(hours.values()).start,
+        start__lt=max(hours.values()).end,
+        task__in=list(hours),
+    )
+    for pk, minutes in _by_task_id(rows).items():
+        hour = hours[pk]
+        by_id[pk].remove(hour)
+        by_id[pk] += [minute for minute in minutes if hour.start <= minute.start < hour.end]
+
+
+def _of_queues(alias: str, starts: Mapping[str, datetime]) -> dict[Subject, list[Interval]]:
+    """Return the minutes of each queue since its start, if its workers count successes.
 
     A program that calls Queue.lease() doesn't.
     """
+    if not starts:
+        return {}
     by_queue = defaultdict(list)
-    minutes = Minute.objects.using(alias).filter(queue__in=queues, minute__gte=now - DAY)
+    minutes = Minute.objects.using(alias).filter(queue__in=starts, minute__gte=min(starts.values()))
     for queue, start, *counts in minutes.values_list("queue", "minute", *_COUNTS):
-        by_queue[queue].append(Interval(start, start + MINUTE, *counts))
+        if start >= starts[queue]:
+            by_queue[queue].append(Interval(start, start + MINUTE, *counts))
     return {
         Subject("", queue): intervals
         for queue, intervals in by_queue.items()
