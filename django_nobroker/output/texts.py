@@ -72,6 +72,11 @@ class JobTexts:
         """Whether this is a Celery message, whose arguments were never meant to be browsed."""
         return str(getattr(self.job, "backend", "")).startswith(adapters.PREFIX)
 
+    @property
+    def hides_arguments(self) -> bool:
+        """Whether the caller of a Celery task has hidden its arguments with `argsrepr`."""
+        return self.is_message and '"shown"' in self.job.payload_text
+
     @cached_property
     def positions(self) -> Container[int]:
         """The indexes of the payload's masked positional arguments."""
@@ -189,8 +194,8 @@ class JobTexts:
     def _own_redactor(self) -> Redactor:
         # What is opaque is hidden as a whole, but not every word in it is a secret.
         keys, text = conf.current().secret_keys, self.job.payload_text
-        if self.is_message and '"shown"' in text:
-            # The caller has hidden the arguments with argsrepr, so errors must not show them.
+        if self.hides_arguments:
+            # Errors must not show them either.
             redactor = Redactor(self.keys).learn(text, (*keys, "kwargs"), self.positions)
         else:
             positions = secret_positions(self.job.task, self.keys)

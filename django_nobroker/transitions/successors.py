@@ -26,13 +26,20 @@ def pass_on(failed: Job, successor: Job, failure: Failure, number: int) -> None:
     """Write the attempt in the caller's transaction. Raise only if that must be repeated."""
     alias = successor._state.db or ""
     connection = connections[alias]
+    refusal = None
     try:
         with transaction.atomic(using=alias):
-            _attempt(failed, successor, failure, number).save(using=alias)
+            try:
+                _attempt(failed, successor, failure, number).save(using=alias)
+            except Error as error:
+                refusal = error
+                raise
     except Exception as error:
-        must_repeat = isinstance(error, Error) and sql.dialect(connection).is_newer_row(error)
+        must_repeat = refusal is not None and sql.dialect(connection).is_newer_row(refusal)
         if connection.needs_rollback or must_repeat:
-            raise
+            # A deadlock on MySQL also ends the savepoint, and the error about that would keep the
+            # caller from repeating its transaction.
+            raise refusal or error from None
         logger.warning(
             "The retry of %s is enqueued without its last error: %s",
             failed,

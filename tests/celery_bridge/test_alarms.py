@@ -4,20 +4,23 @@ import json
 from datetime import timedelta
 from unittest import mock
 
-from django.db import connection
-from django.test import TestCase, override_settings
+from django.db import OperationalError, connection, transaction
+from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue, task, transitions
 from django_nobroker.models import Attempt, Minute, TaskInterval
 from django_nobroker.reports import health
 from django_nobroker.reports.health import Kind
+from django_nobroker.transitions import successors
 from django_nobroker.values import metadata
+from django_nobroker.values.failures import Failure
 from tests.support.work import Quiet, work
 
 from .base import SETTINGS, BridgeMixin
 from .project import calls
 
 BAD = -1
+ADDRESS = "annabel@example.com"
 
 
 def call(number):
@@ -108,20 +111,39 @@ class OutageTests(BridgeMixin, Quiet, TestCase):
         self.assert_told_apart("images", Queue("images").enqueue, run, API_CLIENTS=clients)
 
 
+class DeadlockTests(BridgeMixin, Quiet, TransactionTestCase):
+    def test_deadlock_that_ends_the_savepoint_is_raised_itself(self):
+        job = Queue().enqueue(1)
+        deadlock = OperationalError(1213, "Deadlock found when trying to get lock")
+
+        def roll_back(*args, **kwargs):
+            # As MySQL does, which the savepoint's own rollback then notices.
+            connection.connection.rollback()
+            raise deadlock
+
+        with (
+            mock.patch.object(Attempt, "save", roll_back),
+            self.assertRaises(OperationalError) as caught,
+            transaction.atomic(),
+        ):
+            successors.pass_on(job, job, Failure.of(OSError()), 1)
+        self.assertIs(caught.exception, deadlock)
+
+
 class UnprintableError(Exception):
     def __str__(self):
         raise RuntimeError
 
 
 class CarriedFailureTests(BridgeMixin, Quiet, TestCase):
-    def retry(self, error, **options):
+    def retry(self, error, kwargsrepr=None, **options):
         """Run a task that retries with an error, and return its retry."""
 
         @self.app.task(name="again", bind=True, max_retries=9, shared=False)
         def again(task, **kwargs):
             raise task.retry(exc=error, countdown=600, **options)
 
-        again.delay(password="hunter2")
+        again.apply_async((), {"password": "hunter2", "to": ADDRESS}, kwargsrepr=kwargsrepr)
         return self.run_retry()
 
     def run_retry(self):
@@ -171,6 +193,11 @@ class CarriedFailureTests(BridgeMixin, Quiet, TestCase):
                 Job.objects.filter(state="ready").update(metadata_text=text)
                 self.assertEqual(failing(), [])
                 self.assertEqual(Attempt.objects.get(job=self.run_retry()).number, 1)
+
+    def test_arguments_that_the_caller_has_hidden_are_masked(self):
+        attempt = Attempt.objects.get(job=self.retry(OSError(f"No {ADDRESS}"), kwargsrepr="{…}"))
+        self.assertIn("OSError: No", attempt.message)
+        self.assertNotIn("annabel", attempt.message + attempt.traceback)
 
     def test_secret_that_the_retry_lacks_is_masked(self):
         job = self.retry(OSError("hunter2 was refused"), kwargs={"password": "another"})
