@@ -164,12 +164,11 @@ def count_holders(
   WHERE {is_named} AND state = '{Ticket.State.HOLDING}' AND {{}}
   ORDER BY gate, job, id) held"""
     alike = f"gate, {quote('mode')}, queue, {quote('rank')}"
-    # With `t.id = oldest`, a plan that was made for an empty table may read a whole other index.
     query = f"""SELECT {alike},
   (SELECT j.state = '{State.READY}' FROM {jobs} j WHERE j.id = job), COUNT(*), MAX(job), NULL
 FROM {held.format(f"{alike}, job", "job > 0")} GROUP BY 1, 2, 3, 4, 5
 UNION ALL SELECT gate, '', '', 0, NULL, size, NULL,
-  (SELECT t.{quote("period")} FROM {tickets} t WHERE t.id >= oldest ORDER BY t.id LIMIT 1)
+  (SELECT t.{quote("period")} FROM {tickets} t WHERE {dialect.ticket_by_id.format("oldest")})
 FROM (SELECT gate, COUNT(*) AS size, MIN(id) AS oldest
   FROM {held.format("gate, id", "job IS NULL")} GROUP BY gate) reserved"""
     return list(map(Holders._make, fetch(connection, query, [*params, *params], prepare=True)))
