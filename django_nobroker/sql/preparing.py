@@ -7,7 +7,7 @@ telling the planner to use indexes, and only the statements that ask for it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 from django.db import Error, OperationalError
@@ -56,21 +56,25 @@ def fetch(connection: Any, sql: str, params: Sequence[Any], *, prepare: bool = F
 
 
 @contextmanager
-def repeatable(connection: Any) -> Iterator[None]:
-    """Let `fetch` prepare in the transaction that the block begins.
+def repeatable(connection: Any, transaction: AbstractContextManager[Any]) -> Iterator[None]:
+    """Run the block in `transaction`, and let `fetch` prepare in it.
 
     A refused statement aborts that transaction with OperationalError, so the caller must repeat it.
     Nothing is prepared in other transactions, which may be those of the project's log handlers.
     """
     preparer: Preparer | None = getattr(connection, "_nobroker_preparer", None)
     if preparer is None or Preparer.was_refused_in_transaction or not connection.get_autocommit():
-        yield
+        with transaction:
+            yield
         return
-    preparer.is_repeatable = preparer.is_ready(connection)
-    try:
-        yield
-    finally:
-        preparer.is_repeatable = False
+    is_ready = preparer.is_ready(connection)
+    with transaction:
+        preparer.is_repeatable = is_ready
+        try:
+            yield
+        finally:
+            # Before the commit, whose callbacks may start transactions of their own.
+            preparer.is_repeatable = False
 
 
 def reset_planner(connection: Any) -> None:

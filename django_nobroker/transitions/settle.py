@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
@@ -127,10 +127,11 @@ def apply(alias: str, outcomes: Iterable[Outcome], *, skip_locked: bool = False)
             # Nothing follows from these, and one statement needs no transaction.
             return _move(alias, ACK, acks, skip_locked)
     settled: set[int] = set()
+    atomic: AbstractContextManager[None] = transaction.atomic(using=alias)
     # A follow-up runs other code, which might swallow the error of a refused statement.
-    has_follow_up = any(outcome.follow_up for outcome in outcomes)
-    preparing = nullcontext() if has_follow_up else sql.repeatable(connections[alias])
-    with preparing, transaction.atomic(using=alias):
+    if not any(outcome.follow_up for outcome in outcomes):
+        atomic = sql.repeatable(connections[alias], atomic)
+    with atomic:
         if len(groups) > 1 and not skip_locked:
             # In the order of the ids, to avoid deadlocks. A single move does so by itself.
             ids = [outcome.job.id for group in groups.values() for outcome in group]

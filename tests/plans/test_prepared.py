@@ -120,6 +120,7 @@ def send_frequent_statements():
     """Send each form of the statements that a worker prepares."""
     lane, mark = sql.Lane("none", 0, 0), sql.Watermark(datetime.now(UTC))
     places = [{}, {"since": mark}, {"since": mark, "until": mark}, {"min_id": 1}]
+    places += [{"without": ["paused"]}, {"without": ["paused"], "since": mark, "until": mark}]
     for queues in (None, ("mail", "sync")):
         sql.dialect(connection).lanes(connection, queues)
         sweep.pending(ALIAS, queues)

@@ -6,6 +6,7 @@ from unittest import mock, skipUnless
 from django.db import connection, connections
 
 from django_nobroker import sql
+from django_nobroker.sql.preparing import Preparer
 from tests.support.statements import execute
 
 needs_preparing = skipUnless(
@@ -21,7 +22,8 @@ def as_worker(**options):
         own = sql.own_connection("default")
     usual, connections["default"] = connections["default"], own
     try:
-        with closing(own):
+        # An earlier test may have turned this on for the whole process.
+        with closing(own), mock.patch.object(Preparer, "was_refused_in_transaction", False):
             yield own
     finally:
         connections["default"] = usual

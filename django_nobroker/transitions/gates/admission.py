@@ -59,7 +59,7 @@ def run_round(
 ) -> Admissions | None:
     """Run a round for the tickets due `since`, and these jobs; return None if one is running."""
     connection, idleness = connections[alias], idleness or Idleness()
-    with sql.repeatable(connection), sql.dialect(connection).short_transaction(connection):
+    with sql.repeatable(connection, sql.dialect(connection).short_transaction(connection)):
         if (locked := _lock(alias)) is None:
             return None
         now, has_aside = locked

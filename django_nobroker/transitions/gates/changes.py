@@ -161,7 +161,9 @@ class Changes:
 
     def _read_tickets(self, entries: dict[int, Entry]) -> list[Ticket]:
         usual = MAX_MEMBERS + len(Ticket.Kind) * len(entries)
-        found = sql.read_tickets(self.dialect, self.connection, entries, most=usual)
+        # Rounded up, because each limit is another prepared statement.
+        most = 2 ** usual.bit_length()
+        found = sql.read_tickets(self.dialect, self.connection, entries, most=most)
         if len(found) < usual:
             return found
         tickets = self.tickets.filter(job__in=entries).defer("result")
