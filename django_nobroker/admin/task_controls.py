@@ -8,6 +8,7 @@ from django.contrib import messages
 from django.contrib.admin.utils import quote
 from django.core.exceptions import ValidationError
 from django.db import Error
+from django.db.models import Exists, OuterRef
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.utils.translation import gettext as _
@@ -51,8 +52,8 @@ def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
         if not _sees_all_jobs(pages, request, task):
             raise QueueError(
                 _(
-                    "Nothing was done, because this would also affect jobs that you can't see. "
-                    "Ask someone who can see all jobs of the task."
+                    "Nothing was done, because this could also affect jobs that you can't see. "
+                    "Ask someone who can see all jobs of the task, or use manage.py nobroker."
                 )
             )
         asked = control_forms.parse(request, "throttle")
@@ -87,13 +88,22 @@ def _sees_all_jobs(pages: BaseAdmin, request: HttpRequest, task: str) -> bool:
     visible = pages.get_queryset(request).order_by()
     if not visible.query.where:
         return True
-    visible = visible.filter(task=task)
-    aliases = [alias for alias in job_databases() if may(request, PERMISSION, alias)]
-    for alias in aliases:
+    sees_any = False
+    for alias in job_databases():
+        if not may(request, PERMISSION, alias):
+            continue
+        seen = visible.using(alias).filter(task=task)
         unfinished = Job.objects.using(alias).filter(task=task, state__in=UNFINISHED)
-        if unfinished.exclude(pk__in=visible.using(alias).values("pk")).exists():
-            return False
-    return any(visible.using(alias).exists() for alias in aliases)
+        try:
+            # Not NOT IN, for which PostgreSQL may read all visible jobs again for each job.
+            if unfinished.filter(~Exists(seen.filter(pk=OuterRef("pk")))).exists():
+                return False
+            sees_any = sees_any or seen.exists()
+        except Error:
+            # Another database that is down must not keep the task running in this one.
+            if alias == databases.current():
+                raise
+    return sees_any
 
 
 def _apply_elsewhere(request: HttpRequest, asked: control_forms.Control, task: str) -> str:

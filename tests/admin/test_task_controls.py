@@ -4,6 +4,7 @@ from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.utils import quote
+from django.db import OperationalError, connections
 from django.test import TestCase
 from django.urls import reverse
 
@@ -98,6 +99,12 @@ class NarrowedTests(LedgerMixin, ControlCase):
         add.using(queue_name="team").enqueue(1)
         Job.objects.filter(pk=add.enqueue(1).id).cancel()
         self.assertContains(self.post("pause"), "The task was paused by ann")
+
+    def test_own_task_is_paused_although_another_database_is_down(self):
+        add.using(queue_name="team").enqueue(1)
+        with connections["ledger"].execute_wrapper(mock.Mock(side_effect=OperationalError("down"))):
+            self.client.post(PAGE, {"action": "pause"})
+        self.assertTrue(held_tasks("default"))
 
     def test_task_without_a_visible_job_is_refused(self):
         self.assert_refused()
