@@ -18,7 +18,7 @@ from numbers import Real
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import Exists, F, FloatField, OuterRef, Q, Value
+from django.db.models import Exists, FloatField, OuterRef, Q, Value
 from django.db.models.functions import Greatest
 
 from .. import sql
@@ -190,9 +190,7 @@ def _reset(jobs: JobQuerySet, ids: list[int], *, due: Any, keep_times: bool) -> 
     dialect, values = sql.dialect(connections[jobs.db]), {**_AFRESH, "available_at": due}
     if not keep_times:
         return dialect.update(jobs, ids, values)
-    if dialect.has_single_writer:
-        # SQLite may refuse a transaction that reads before it writes.
-        dialect.update(jobs, ids, {"state": F("state")})
+    dialect.take_write_lock(connections[jobs.db])
     scheduled = dialect.with_ids(jobs, ids).filter(cancelled_before_its_time())
     kept = list(scheduled.values_list("pk", flat=True))
     count = dialect.update(jobs, kept, {**values, "available_at": Greatest("available_at", due)})

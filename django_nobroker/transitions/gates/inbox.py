@@ -147,9 +147,7 @@ def operate(alias: str, gated: Gated, change: Callable[[list[int]], int], locked
         return change(locked)
     dialect = sql.dialect(connections[alias])
     jobs = Job.objects.using(alias).all()
-    if dialect.has_single_writer:
-        # SQLite may refuse a transaction that reads before it writes.
-        dialect.update(jobs, ids, {"gated": True})
+    dialect.take_write_lock(connections[alias])
     rows = dialect.with_ids(jobs, ids).annotate(is_blocked_time=_IS_BLOCKED_TIME)
     before = [_Before(*row) for row in rows.values_list(*_Before._fields)]
     count = change(locked)
