@@ -72,6 +72,7 @@ class Leases:
         self._has_ended_early = False
         # Up to where the backlog in a lane was found to have only jobs that will be held.
         self._searched: dict[Lane, sql.Watermark] = {}
+        self._searched_for: set[str] = set()
         # Whether the last claim got as many jobs as it asked for, and when it was sent.
         self._is_in_backlog = False
         self._sent_at = 0.0
@@ -160,6 +161,11 @@ class Leases:
         """Return the marks between which to look ahead. None is the start or end of the lane."""
         connection = connections[self._alias]
         dialect = sql.dialect(connection)
+        task_gates = set(self._context.paused.controls.task_gates)
+        if task_gates != self._searched_for:
+            # A task that has been resumed may have jobs in the parts that were searched.
+            self._searched.clear()
+            self._searched_for = task_gates
         marks = [self._searched.get(lane)]
         if dialect.index_keeps_leased:
             marks.append(self._lanes.reader.watermarks[lane])

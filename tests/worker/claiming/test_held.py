@@ -145,6 +145,19 @@ class BacklogTests(HeldCase):
         self.assertEqual(self.next_jobs(), ["mail"])
         self.assertEqual(Job.objects.filter(attempts__gt=0).count(), 1)
 
+    def test_resumed_task_is_found_in_the_part_that_was_searched(self):
+        transitions.pause_task("default", refund)
+        enqueue(refund)
+        enqueue(charge, 7)
+        [old] = enqueue(refund)
+        enqueue(charge, 60)
+        self.assertEqual(self.poll(), [])
+        Job.objects.blocked().cancel()
+        transitions.resume_task("default", refund)
+        self.bench.context.paused.expire()
+        self.assertEqual(self.poll(), ["refund"])
+        self.assertEqual(str(self.claimed[0].job.id), old.id)
+
     def test_later_queue_does_not_wait_until_a_backlog_is_held(self):
         enqueue(charge, 50)
         enqueue(report, queue="bulk")
