@@ -47,7 +47,7 @@ class AliasTests(TestCase):
 
     def test_command_cancels_jobs_under_both_names(self):
         path = samples.add.module_path
-        call_command("nobroker", "cancel", "--task", path, "--yes", stdout=StringIO())
+        call_command("nobroker", "cancel", "--task", path, "--yes", stdout=StringIO(), verbosity=0)
         self.assertEqual(Job.objects.get(state="ready").task, samples.tell.module_path)
 
     def test_alias_in_another_module_matches(self):
