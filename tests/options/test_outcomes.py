@@ -19,9 +19,9 @@ class OutcomeTests(SimpleTestCase):
         self.assertEqual(Retry(delay=timedelta(seconds=2)).delay, 2)
         self.assertEqual(Retry().delay, 0)
 
-    def test_snooze_takes_any_time_from_zero(self):
-        self.assertEqual([Snooze(seconds).seconds for seconds in (0, 0.5, 1)], [0, 0.5, 1])
-        for seconds in (-1, math.nan, math.inf, 10**12, None, "1"):
+    def test_snooze_takes_any_time_and_counts_a_past_one_as_zero(self):
+        self.assertEqual([Snooze(seconds).seconds for seconds in (-1, 0, 0.5, 1)], [0, 0, 0.5, 1])
+        for seconds in (math.nan, math.inf, 10**12, None, "1"):
             with self.subTest(seconds=seconds), self.assertRaises(QueueError):
                 Snooze(seconds)
 
