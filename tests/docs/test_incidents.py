@@ -3,7 +3,7 @@
 import re
 import shlex
 import sys
-from datetime import timedelta
+from datetime import datetime, timedelta
 from io import StringIO
 from types import ModuleType
 from unittest import mock
@@ -100,10 +100,13 @@ class IncidentGuideTests(Quiet, TestCase):
         retrying = self.charge.enqueue()
         for job in self.queue.lease(11):
             self.queue.nack(job, error="503", delay=3600)
-        old = Job.objects.dead().first()
-        Job.objects.filter(pk=old.pk).update(finished_at="2026-01-29T00:00Z")
+        outage = timezone.make_aware(datetime(2027, 1, 1, 12, 30))
+        Job.objects.filter(state="dead").update(finished_at=outage)
+        earlier, later = Job.objects.dead()[:2]
+        Job.objects.filter(pk=earlier.pk).update(finished_at=outage - timedelta(days=2))
+        Job.objects.filter(pk=later.pk).update(finished_at=outage + timedelta(hours=1))
         follow("Retry after an outage")
-        self.assertEqual(Job.objects.dead().get(), old)
+        self.assertCountEqual(Job.objects.dead(), [earlier, later])
         self.assertTrue(Job.objects.due().filter(pk=retrying.id).exists())
         self.assertTrue(Job.objects.delayed().exists())
 

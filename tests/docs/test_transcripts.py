@@ -8,7 +8,7 @@ import os
 import re
 import shlex
 import sys
-from datetime import timedelta
+from datetime import datetime, timedelta
 from types import ModuleType
 from unittest import mock, skipUnless
 
@@ -95,6 +95,9 @@ class TranscriptTests(Quiet, TestCase):
         Job.objects.update(created_at=Ahead(-60))
         earlier = dict.fromkeys(["started_at", "leased_at"], Ahead(-50))
         Job.objects.filter(state="done").update(**earlier, finished_at=Ahead(-40))
+        # The guide selects these jobs by the time of their death.
+        outage = timezone.make_aware(datetime(2027, 1, 1, 12, 27, 25))
+        Job.objects.filter(state="dead").update(finished_at=outage)
 
     def transcript(self, block):
         """Run the commands of a block in a terminal, and confirm their questions."""
