@@ -100,7 +100,7 @@ class IncidentGuideTests(Quiet, TestCase):
         retrying = self.charge.enqueue()
         for job in self.queue.lease(11):
             self.queue.nack(job, error="503", delay=3600)
-        outage = timezone.make_aware(datetime(2027, 1, 1, 12, 30))
+        outage = datetime(2027, 1, 1, 12, 30, tzinfo=timezone.get_current_timezone())
         Job.objects.filter(state="dead").update(finished_at=outage)
         earlier, later = Job.objects.dead()[:2]
         Job.objects.filter(pk=earlier.pk).update(finished_at=outage - timedelta(days=2))

@@ -96,7 +96,7 @@ class TranscriptTests(Quiet, TestCase):
         earlier = dict.fromkeys(["started_at", "leased_at"], Ahead(-50))
         Job.objects.filter(state="done").update(**earlier, finished_at=Ahead(-40))
         # The guide selects these jobs by the time of their death.
-        outage = timezone.make_aware(datetime(2027, 1, 1, 12, 27, 25))
+        outage = datetime(2027, 1, 1, 12, 27, 25, tzinfo=timezone.get_current_timezone())
         Job.objects.filter(state="dead").update(finished_at=outage)
 
     def transcript(self, block):
