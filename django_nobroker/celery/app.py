@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
@@ -15,19 +14,14 @@ from celery import Celery, Task
 from celery.app.annotations import resolve_all
 from celery.app.defaults import _TO_OLD_KEY
 from celery.fixups.django import DjangoWorkerFixup
-from django.conf import settings
 from django.core.checks.registry import Tags, registry
 from django.core.exceptions import ImproperlyConfigured
-from django.template import engines
-from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 from .. import conf
 from ..exceptions import UnknownTask
 from ..values.failures import Failure
-from ..worker.project import warning_of_errors
-
-logger = logging.getLogger("django_nobroker")
+from ..worker.project import import_views_and_template_tags, warning_of_errors
 
 ROUTING = ("queue", "exchange", "exchange_type", "routing_key")
 
@@ -62,28 +56,13 @@ def app_with_tasks() -> Celery:
 @cache
 def _import_tasks(app: Celery) -> Celery:
     if not os.environ.get("CELERY_SKIP_CHECKS"):
-        _import_views_and_template_tags()
+        import_views_and_template_tags()
     # Celery would run the system checks, one of which calls this function, and django.setup(),
     # which resets logging and the script prefix of the current request.
     with without_fixup("validate_models"):
         app.loader.import_default_modules()
     app.finalize()
     return app
-
-
-def _import_views_and_template_tags() -> None:
-    """Import most of what the system checks do, in a way that is also safe during a request."""
-    if getattr(settings, "ROOT_URLCONF", None):
-        try:
-            _ = get_resolver().url_patterns
-        except Exception as error:
-            message = "The URLconf cannot be imported, so Celery tasks in it are unknown: %s"
-            logger.warning(message, Failure.of(error).message)
-    try:
-        engines.all()
-    except Exception as error:
-        message = "A template tag library cannot be imported, so Celery tasks in it are unknown: %s"
-        logger.warning(message, Failure.of(error).message)
 
 
 @cache

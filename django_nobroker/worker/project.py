@@ -33,6 +33,14 @@ logger = logging.getLogger("django_nobroker")
 
 def import_project() -> None:
     """Import the modules in which a project may connect receivers, other than its models."""
+    import_views_and_template_tags()
+    if apps.ready:
+        for adapter in adapters.registry.values():
+            adapter.import_project()
+
+
+def import_views_and_template_tags() -> None:
+    """Import most of what the system checks do, in a way that is also safe during a request."""
     # Before the apps are ready, the admin's URLs would be built without their models.
     if not apps.ready:
         return
@@ -40,8 +48,6 @@ def import_project() -> None:
     if name and isinstance(name, str):
         _import_urlconf(name)
     _import_template_libraries()
-    for adapter in adapters.registry.values():
-        adapter.import_project()
 
 
 @cache

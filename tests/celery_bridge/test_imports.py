@@ -146,6 +146,13 @@ class ImportTests(TransactionTestCase):
         self.assertRegex(output, "check mysite.models.check_feeds has failed.*missing_library")
         self.assertIn("mysite.by_setting", self.found_in(output)["receivers"])
 
+    def test_broken_urlconf_warns_once_without_its_secret(self):
+        (self.app / "by_urlconf.py").write_text("raise OSError('redis://u:hunter2hunter2@host')")
+        output = self.run_ours()
+        self.assertEqual(output.count("The URLconf"), 1)
+        self.assertNotIn("hunter2", output)
+        self.assertIn("mysite.by_template_tag", self.found_in(output)["receivers"])
+
     def test_other_processes_know_the_tasks_behind_template_tags(self):
         name = "mysite.by_template_tag.hidden"
         self.python("-c", f"{PUBLISH}\nlook.app.send_task({name!r})")
