@@ -19,6 +19,7 @@ from ..models import BLOCKED_TIME, NOT_DUE, SETTLED, Job, JobQuerySet, State
 from ..reports.figures import about, counted, number
 from ..reports.jobs.cancellations import count_cancelled
 from ..reports.jobs.states import status_of
+from ..transitions import termination
 from . import journal
 
 # Seconds of work per request, well below the usual web server timeout of 30.
@@ -296,6 +297,23 @@ TERMINATE = replace(
         "Cancelled jobs will not start, and running jobs are interrupted within seconds, as at a "
         "time limit. Work that they have already done outside a transaction is not undone."
     ),
+)
+# A job that was cancelled without being stopped may still take a worker's slot.
+STOP = Operation(
+    name="stop",
+    permission=TERMINATE.permission,
+    states=(State.CANCELLED,),
+    run=termination.request,
+    label=_("Stop"),
+    became=TERMINATE.became,
+    done=ngettext_lazy("The job was told to stop.", "%(count)s jobs were told to stop.", "number"),
+    question=ngettext_lazy("Stop the job?", "Stop %(count)s jobs?", "number"),
+    explanation=_(
+        "The job was cancelled while it ran. If it is still running, it is interrupted within "
+        "seconds, as at a time limit."
+    ),
+    loses=True,
+    refusal=_("Nothing was done because the job’s worker is gone."),
 )
 DISCARD = Operation(
     name="discard",

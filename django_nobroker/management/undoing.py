@@ -22,7 +22,7 @@ from django_nobroker.reports.jobs import cancellations
 from django_nobroker.reports.search import selection
 from django_nobroker.transitions import dependants
 from django_nobroker.transitions.operate import CHUNK
-from django_nobroker.transitions.periodic import database_time
+from django_nobroker.transitions.times import database_time
 from django_nobroker.values.chunks import chunked
 from django_nobroker.values.failures import Failure
 

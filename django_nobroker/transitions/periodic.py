@@ -16,8 +16,7 @@ from typing import Any
 
 from django.conf import settings
 from django.db import IntegrityError, connections, transaction
-from django.db.models import F, Max, Q, Value
-from django.db.models.functions import Coalesce
+from django.db.models import F, Q, Value
 
 from .. import conf, sql
 from ..clock import Ahead, Now
@@ -28,6 +27,7 @@ from ..values.recurrence import Times, key_of
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
+from .times import database_time
 
 logger = logging.getLogger("django_nobroker")
 
@@ -442,14 +442,6 @@ def _database(schedule: Schedule) -> str:
 def _limit_lock_wait(alias: str) -> None:
     """Keep a stalled worker from blocking the others, which have leases to renew."""
     sql.dialect(connections[alias]).limit_lock_wait(connections[alias])
-
-
-def database_time(alias: str) -> datetime:
-    """Return the time of the database."""
-    # An aggregate returns a row even if the table is empty.
-    found = PeriodicSetting.objects.using(alias).aggregate(now=Coalesce(Max(Now()), Now()))
-    now: datetime = found["now"]
-    return now
 
 
 def _former(setting: PeriodicSetting) -> list[str]:

@@ -13,7 +13,6 @@ from django.contrib.admin.models import DELETION
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from ...exceptions import NobrokerError
 from ...models import Job, State, WorkerProcess
@@ -31,29 +30,13 @@ from ..operations import (
     RETRY,
     RUN_NOW,
     SKIP,
+    STOP,
     TERMINATE,
     Operation,
 )
 from ..pages import choose_again
 from .base import BaseJobPage, title
 
-# A job that was cancelled without being stopped may still take a worker's slot.
-STOP = Operation(
-    name="stop",
-    permission=TERMINATE.permission,
-    states=(State.CANCELLED,),
-    run=termination.request,
-    label=gettext_lazy("Stop"),
-    became=TERMINATE.became,
-    done=ngettext_lazy("The job was told to stop.", "%(count)s jobs were told to stop.", "number"),
-    question=ngettext_lazy("Stop the job?", "Stop %(count)s jobs?", "number"),
-    explanation=gettext_lazy(
-        "The job was cancelled while it ran. If it is still running, it is interrupted within "
-        "seconds, as at a time limit."
-    ),
-    loses=True,
-    refusal=gettext_lazy("Nothing was done because the job’s worker is gone."),
-)
 OPERATIONS = {
     each.name: each
     for each in (RETRY, RESTART, RERUN, RUN_NOW, PRIORITY, SKIP, CANCEL, TERMINATE, STOP, DISCARD)

@@ -1,0 +1,19 @@
+"""Reads the database's clock, which is the one that dates every change of a job."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from django.db.models import Max
+from django.db.models.functions import Coalesce
+
+from ..clock import Now
+from ..models import PeriodicSetting
+
+
+def database_time(alias: str) -> datetime:
+    """Return the time of the database."""
+    # The ORM needs a table. This one is small, and an aggregate returns a row even if it's empty.
+    found = PeriodicSetting.objects.using(alias).aggregate(now=Coalesce(Max(Now()), Now()))
+    now: datetime = found["now"]
+    return now
