@@ -14,7 +14,7 @@ from weakref import WeakSet, ref
 __all__ = ["JobFilter", "JobLogHandler"]
 
 
-class Claim(Protocol):
+class RunningJob(Protocol):
     """What logging needs of the worker's `ClaimedJob`."""
 
     # A Job. Importing the model, even for its type, would make an import cycle.
@@ -33,7 +33,7 @@ class Claim(Protocol):
 
 
 # A weak reference, because a thread or a callback may keep the context long after the job.
-current: ContextVar[ref[Claim] | None] = ContextVar("nobroker_job", default=None)
+current: ContextVar[ref[RunningJob] | None] = ContextVar("nobroker_job", default=None)
 _OUTSIDE_JOB = dict.fromkeys(("job_id", "queue", "task", "attempt", "worker"), "-")
 _TASK_LOGGERS = ("django.tasks", "django_tasks")
 _handlers: WeakSet[JobLogHandler] = WeakSet()
@@ -95,7 +95,7 @@ class JobFilter(logging.Filter):
         return True
 
 
-def running_claim() -> Claim | None:
+def running_claim() -> RunningJob | None:
     """Return the claimed job that the caller's context belongs to, unless its run has ended."""
     reference = current.get()
     claimed = reference() if reference else None

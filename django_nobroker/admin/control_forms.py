@@ -30,7 +30,10 @@ class Control(NamedTuple):
 
 
 def parse(request: HttpRequest, count_action: str) -> Control:
-    """Return the posted control, or raise ValidationError. `count_action` needs a count."""
+    """Return the posted control, or raise ValidationError.
+
+    `count_action` is the name of this page's action that takes a count, such as "throttle".
+    """
     control = Control(request.POST.get("action", ""), request.user.get_username())
     if control.action == "pause":
         seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))

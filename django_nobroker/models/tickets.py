@@ -201,7 +201,7 @@ class Ticket(PinnedModel):
     debounce_ends_at = _in_deadline()
     # For the event of a revoked lease: until when to reserve the job's keys.
     reserved_until = _in_deadline()
-    # For the rate of a running job: the latest time at which that has started.
+    # For the rate of a running job: its attempt started no later than this.
     started_by = _in_deadline()
     # For the slots of a blocked job that has given way: its former `available_at`.
     place_in_queue = _in_deadline()

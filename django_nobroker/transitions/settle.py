@@ -1,6 +1,7 @@
 """Ending and renewing leases: ack, nack, reject, release, interrupt, snooze, extend, progress.
 
-Each is fenced: it changes a job only while the row has the fence of the holder's lease.
+Each is fenced: it changes a job only while the row has the fence of the holder's lease. Only
+`ack_late` accepts a lease that has expired.
 """
 
 from __future__ import annotations
@@ -273,9 +274,10 @@ def is_cancelled(alias: str, job: Job) -> bool:
 
 
 def ack_late(alias: str, outcome: Outcome, *, skip_locked: bool = False) -> bool:
-    """Apply an ack after its lease expired, if the job is not settled yet; return whether it was.
+    """Apply an ack after its lease expired, and return whether it was applied.
 
-    Whoever has leased the job since loses it. Waits for a locked row unless `skip_locked`.
+    It is refused if anything but expiries and new leases has happened to the job. Whoever has
+    leased the job since loses it. Waits for a locked row unless `skip_locked`.
     """
     job, connection = outcome.job, connections[alias]
     with transaction.atomic(using=alias):
@@ -301,7 +303,8 @@ def ack_late(alias: str, outcome: Outcome, *, skip_locked: bool = False) -> bool
 def only_expired(alias: str, job: Job) -> Job | None:
     """Return a job's row if nothing but lease expiries has happened to it.
 
-    Return None if it was cancelled, requeued, edited or settled.
+    That includes a job that has died of them. Return None if it was cancelled, requeued, edited, or
+    settled by a worker.
     """
     rows = Job.objects.using(alias).filter(pk=job.id)
     row = rows.only(

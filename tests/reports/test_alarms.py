@@ -92,7 +92,7 @@ class FailedJobTests(Quiet, TestCase):
         fail_jobs("shop.flood", count=10, dead=False)
         with (
             mock.patch.object(failures, "RECENT_ROWS", 10),
-            mock.patch.multiple(failed_jobs, RECENT_ROWS=10, LATEST=5),
+            mock.patch.multiple(failed_jobs, RECENT_ROWS=10, WINDOW_JOBS=5),
         ):
             self.assertCountEqual(failing(), ["shop.retrying", "shop.dead", "shop.flood"])
 

@@ -236,8 +236,9 @@ class Selection:
     plan: Plan | None
     # Whether it is for a page of causes, which has its own limits.
     is_grouped: bool
-    # Whether the scan limit is lifted, and whether the link of a row did that, not the user.
+    # Whether the scan limit is lifted.
     is_full_scan: bool
+    # Whether a link on the page of causes has lifted it, not the user.
     is_depth_from_row: bool
 
     @classmethod
@@ -461,7 +462,7 @@ class JobList(ChangeList):
 
     def _is_id_search(self) -> bool:
         """Return whether the search is for a job's ID, and so needn't read tracebacks."""
-        # A row must search as its page did, even if its link lifts the scan limit.
+        # A link on the page of causes must find what that page did, even if it lifts the limit.
         if self.selection.is_full_scan and not self.selection.is_depth_from_row:
             return False
         # A shorter number is more likely to be a status or an errno.
@@ -469,7 +470,7 @@ class JobList(ChangeList):
         return pk >= 1000 and self.root_queryset.filter(pk=pk).exists()
 
     def _most_searched(self) -> int:
-        """Return how many jobs a search reads as they are shown."""
+        """Return the largest number of jobs whose masked text is searched."""
         if self.selection.is_full_scan:
             return scanning.MOST_MASKED
         if self.params.get("state") in (Status.RETRYING, FAILING):
@@ -493,10 +494,11 @@ class JobList(ChangeList):
             ids = causes.shuffled(found.order_by().values_list("pk", flat=True))
             if selection.ticked is not None or selection.is_full_scan:
                 most = None
-        read = cause.select(found.db, ids, most, self.until)
-        if len(read) < len(ids):
-            self.sample = Sample(found, len(ids), len(read), max(read))
-        return found.filter(Among(filter(read.get, read)))
+        has_cause = cause.select(found.db, ids, most, self.until)
+        if len(has_cause) < len(ids):
+            self.sample = Sample(found, len(ids), len(has_cause), max(has_cause))
+        matching_ids = [pk for pk, matches in has_cause.items() if matches]
+        return found.filter(Among(matching_ids))
 
     def _in_scan_window(self, request: HttpRequest, found: Any) -> Any:
         """Restrict the queryset to the scan window."""

@@ -198,8 +198,11 @@ def _is_plain(name: str, values: Sequence[str]) -> bool:
     is_path = "." in name and "@" not in name and is_common(name.rpartition(".")[2])
     if MISSING.fullmatch(name) or (_kind(name) is not None and not is_path):
         return False
-    # A number may follow a name, as in "Address 2". Any other must set it apart from its values.
-    return NUMBERED.fullmatch(name) is not None or not (values and all(map(is_typed, values)))
+    # A number may follow a name, as in "Address 2".
+    if NUMBERED.fullmatch(name):
+        return True
+    # Any other text with digits is likely to be a value, if the values below it have digits too.
+    return not (values and all(map(is_typed, values)))
 
 
 def _has_another_kind(name: str, values: Sequence[str]) -> bool:

@@ -18,7 +18,7 @@ from ...models.membership import Among
 from ...transitions.moves import EXPIRED
 from ...values import metadata
 from ...values.recurrence import slot_of
-from .failing import DAY, LATEST, FailedJob
+from .failing import DAY, WINDOW_JOBS, FailedJob
 from .failures import NO_ERRORS, RETRY, FailedAttempt
 from .stalls import RECENT_ROWS
 
@@ -62,7 +62,7 @@ def read(alias: str, now: datetime, attempts: Sequence[FailedAttempt]) -> Failed
     # Deleted jobs leave gaps among the attempts, so their number doesn't show a full read.
     if attempts and attempts[-1].id - attempts[0].id >= RECENT_ROWS // 2:
         others += _behind_flood(alias, now, others)
-    rows = {row.id: row for row in [*dead, *others] if _counts(row)}
+    rows = {row.id: row for row in [*dead, *others] if _is_unresolved(row)}
     # A requeued job starts at 1 again, and the later time wins.
     first_failures = {attempt.job: attempt.ended_at for attempt in attempts if attempt.number == 1}
     holders = _holders(alias, [row for row in rows.values() if _failures(row) >= REPEATED])
@@ -96,13 +96,13 @@ def _behind_flood(alias: str, now: datetime, known: Sequence[Any]) -> list[Any]:
     recent = jobs.filter(pk__gt=newest - BEHIND_FLOOD, created_at__gt=now - DAY)
     retrying = recent.filter(Q(attempts__gt=0) | _IS_SUCCESSOR, state=State.READY)
     for (task, queue), count in Counter((row.task, row.queue) for row in known).items():
-        if count >= LATEST:
+        if count >= WINDOW_JOBS:
             retrying = retrying.exclude(task=task, queue=queue)
     return _rows(retrying.exclude(error_class__in=NO_ERRORS).order_by("-pk"))
 
 
 def _failures(row: Any) -> int:
-    """Return how often a job has failed, with the Celery jobs that it succeeds."""
+    """Return how often a job has failed, including the earlier Celery jobs that it retries."""
     own: int = row.attempts - (row.state == State.LEASED)
     if row.error_class and not own and not row.finished_at:
         # It was requeued, so somebody has dealt with its failures.
@@ -110,7 +110,7 @@ def _failures(row: Any) -> int:
     return own + metadata.earlier_failures(row.successor_metadata).jobs
 
 
-def _counts(row: Any) -> bool:
+def _is_unresolved(row: Any) -> bool:
     if row.state == State.CANCELLED:
         return bool(row.error_class == EXPIRED["error_class"] and _failures(row))
     return bool(row.state == State.DEAD or (row.state != State.DONE and _failures(row)))

@@ -1,6 +1,14 @@
 """The rule for failing tasks, as a pure function.
 
-It counts jobs, not attempts, so one bad job is no incident however often it is retried.
+It counts jobs, not attempts, so one bad job is no incident however often it is retried. A task is
+failing if any of these holds:
+
+1. IN_A_ROW jobs have failed since its last success.
+2. Of about its last WINDOW_JOBS jobs, MIN_FAILED_JOBS have failed, and at least MIN_FAILED_SHARE.
+3. It is rare, and a job has kept failing since its last success.
+4. A job that keeps failing holds up others, and nothing has succeeded for HELD_UP.
+
+One success ends an incident, except under the second rule.
 """
 
 from __future__ import annotations
@@ -13,22 +21,19 @@ MINUTE = timedelta(minutes=1)
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 
-# A task is failing if N jobs have failed since its last success,
 IN_A_ROW = 3
-# or if at least N, and this share, of about its latest jobs have failed,
-LEAST = 5
-SHARE = 0.15
-LATEST = 100
-# or if it has fewer than N successes a day, and a job has kept failing since the last one,
-RARE = 25
-# or if a job that keeps failing holds up others, and nothing has succeeded for this long.
-HELD_UP = 5 * MINUTE
-# N successes in a row end an incident.
+WINDOW_JOBS = 100
+MIN_FAILED_JOBS = 5
+MIN_FAILED_SHARE = 0.15
+# Under the second rule, N successes in a row end an incident.
 RECOVERED = 20
+# A task with fewer successes than this in a day is rare.
+MIN_DAILY_SUCCESSES = 25
+HELD_UP = 5 * MINUTE
 # A failure is stored at once, but a worker saves its successes only every ten seconds.
 LAG = timedelta(seconds=15)
 # Of a job that has been failing for longer than this, only this much history is read.
-LONGEST = 7 * DAY
+MAX_HISTORY = 7 * DAY
 
 
 class FailedJob(NamedTuple):
@@ -64,7 +69,7 @@ def history_start(jobs: Sequence[FailedJob], now: datetime) -> datetime:
     one bad job of yesterday's batch would look like a rare task that has stopped working.
     """
     first = min((job.first_failed_at for job in jobs), default=now)
-    return max(first, now - LONGEST) - DAY
+    return max(first, now - MAX_HISTORY) - DAY
 
 
 def failing_since(
@@ -93,14 +98,14 @@ def failing_since(
 def _without_success(
     jobs: Sequence[FailedJob], successes: Sequence[Interval], now: datetime
 ) -> datetime | None:
-    """Judge the jobs that have failed since the last success."""
+    """Apply the rules for the jobs that have failed since the last success."""
     never = datetime.min.replace(tzinfo=now.tzinfo) + DAY
     last = successes[0] if successes else Interval(never, never, 0)
     in_a_row = [job for job in jobs if job.first_failed_at >= last.end]
     # Counted up to the last success, so that a task doesn't become rare while it has no jobs.
     daily = sum(interval.done for interval in successes if interval.end > last.end - DAY)
     keeps_failing = any(job.keeps_failing for job in in_a_row)
-    if len(in_a_row) >= IN_A_ROW or (daily < RARE and keeps_failing):
+    if len(in_a_row) >= IN_A_ROW or (daily < MIN_DAILY_SUCCESSES and keeps_failing):
         return min(job.first_failed_at for job in in_a_row)
     if now - last.end < HELD_UP:
         return None
@@ -111,14 +116,15 @@ def _without_success(
 def _may_follow(job: FailedJob, success: Interval) -> bool:
     """Return whether a job that holds up others may have first failed after this success."""
     if job.died_at:
-        # An hour hides the order of its jobs, and must not revive an incident that ended in it.
+        # An hour hides the order of its jobs. Count a dead job only from the interval's last
+        # minute, so that an incident that ended in that hour isn't reported again.
         return job.first_failed_at >= success.end - MINUTE
     # Such a job often fails in the same minute as the last success.
     return job.first_failed_at >= success.start
 
 
 def _by_share(jobs: Sequence[FailedJob], successes: Sequence[Interval]) -> datetime | None:
-    """Judge about the LATEST jobs, going back no further than to RECOVERED successes in a row."""
+    """Apply the second rule. Go back in time until RECOVERED successes in a row, at the most."""
     earlier = sorted(job.first_failed_at for job in jobs)
     failed: list[datetime] = []
     done = 0
@@ -129,15 +135,17 @@ def _by_share(jobs: Sequence[FailedJob], successes: Sequence[Interval]) -> datet
             streak = 0
         done += interval.done
         streak += interval.done
-        # An hour hides the order of its jobs, and must not revive an incident that ended in it.
-        if interval.end - interval.start >= HOUR and streak >= RECOVERED and len(failed) < LEAST:
+        # An hour hides the order of its jobs. Assume that its successes came last, so that an
+        # incident that ended in that hour isn't reported again.
+        is_hour = interval.end - interval.start >= HOUR
+        if is_hour and streak >= RECOVERED and len(failed) < MIN_FAILED_JOBS:
             return None
         while earlier and earlier[-1] >= interval.start:
             failed.append(earlier.pop())
             streak = 0
-        if streak >= RECOVERED or len(failed) + done >= LATEST:
+        if streak >= RECOVERED or len(failed) + done >= WINDOW_JOBS:
             break
     else:
         failed += earlier
-    is_failing = len(failed) >= max(LEAST, SHARE * (len(failed) + done))
+    is_failing = len(failed) >= max(MIN_FAILED_JOBS, MIN_FAILED_SHARE * (len(failed) + done))
     return min(failed) if is_failing else None

@@ -20,7 +20,7 @@ class Level(StrEnum):
 
 
 # Marks a warning that fails the strict check. A deploy may cause the other warnings.
-_STRICT = True
+_FAILS_STRICT = True
 _UNSERVED = ("no_worker", "no_http_worker")
 _NOT_MOVING = (*_UNSERVED, "stalled")
 
@@ -29,6 +29,7 @@ class Kind(Enum):
     """The kinds of findings, in the order in which they are shown. Their keys are public.
 
     A finding is left out if its subject also has one of the kinds `explained_by`, which says more.
+    A new kind also needs an entry in `sentences.SENTENCES` and in `admin.findings.kinds.DISPLAYS`.
     """
 
     def __init__(
@@ -37,14 +38,14 @@ class Kind(Enum):
         level: Level,
         about: str,
         explained_by: tuple[str, ...] = (),
-        is_strict: bool = False,
+        fails_strict: bool = False,
     ) -> None:
         self.key = key
         self.level = level
         self.about = about
         self.explained_by = explained_by
         # Whether it fails the strict check.
-        self.is_urgent = is_strict or level == Level.PROBLEM
+        self.is_urgent = fails_strict or level == Level.PROBLEM
 
     ORM_CACHE = "orm_cache", Level.PROBLEM, "database"
     NO_CONNECTIONS = "no_connections", Level.PROBLEM, "worker"
@@ -64,11 +65,11 @@ class Kind(Enum):
     UNUSABLE = "unusable", Level.PROBLEM, "database"
     OTHER_ENVIRONMENT = "other_environment", Level.PROBLEM, "database"
 
-    CRASHING = "crashing", Level.WARNING, "task", (), _STRICT
-    FAILING_TASK = "failing_task", Level.WARNING, "task", ("crashing", "unknown_task"), _STRICT
-    UNKNOWN_TASK = "unknown_task", Level.WARNING, "task", (), _STRICT
-    LONG_WAIT = "long_wait", Level.WARNING, "queue", _NOT_MOVING, _STRICT
-    LONG_PAUSE = "long_pause", Level.WARNING, "task", (), _STRICT
+    CRASHING = "crashing", Level.WARNING, "task", (), _FAILS_STRICT
+    FAILING_TASK = "failing_task", Level.WARNING, "task", ("crashing", "unknown_task"), _FAILS_STRICT
+    UNKNOWN_TASK = "unknown_task", Level.WARNING, "task", (), _FAILS_STRICT
+    LONG_WAIT = "long_wait", Level.WARNING, "queue", _NOT_MOVING, _FAILS_STRICT
+    LONG_PAUSE = "long_pause", Level.WARNING, "task", (), _FAILS_STRICT
     FEW_CONNECTIONS = "few_connections", Level.WARNING, "worker"
     AWAITING_WORKER = "awaiting_worker", Level.WARNING, "queue"
     STOPPING = "stopping", Level.WARNING, "queue"

@@ -15,7 +15,7 @@ from ...models import Attempt, Minute, TaskInterval, TaskTotal
 from ..statistics import task_stats
 from . import failed_jobs
 from .failed_jobs import Subject
-from .failing import DAY, HOUR, LATEST, MINUTE, FailedJob, Interval, failing_since, history_start
+from .failing import DAY, HOUR, WINDOW_JOBS, MINUTE, FailedJob, Interval, failing_since, history_start
 from .failures import RETRY, FailedAttempt
 from .findings import JobCounts
 
@@ -206,5 +206,5 @@ def _counted_deaths(
         if interval.start in starts[length]:
             count = interval.dead - known[length][interval.start]
             # More than these wouldn't change the verdict.
-            count = min(count, LATEST + interval.done)
+            count = min(count, WINDOW_JOBS + interval.done)
             yield from [FailedJob(interval.start, keeps_failing=True)] * count

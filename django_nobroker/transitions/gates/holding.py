@@ -1,7 +1,8 @@
 """Holds back the jobs of paused and throttled tasks when a claim reaches them.
 
 Each such job gets a ticket for its task's key. From then on it is an ordinary job with a Limit. The
-claim that found it is rolled back, so the job loses no attempt and doesn't count as started.
+claim that found it is rolled back, so the job loses no attempt and doesn't count as started. Held
+jobs wait in the order of their queue: by priority, and then by the time at which they were due.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class TaskFilter:
         while claim.count:
             with self._dialect.read_committed(self._connection):
                 jobs = lease(claim)
-                caught = self._caught(jobs)
+                caught = self._jobs_to_hold(jobs)
                 if not caught:
                     return Claimed(jobs, held)
                 transaction.set_rollback(True, using=self._alias)
@@ -91,9 +92,10 @@ class TaskFilter:
             claim = replace(claim, count=len(jobs) - len(caught), seen=None)
         return Claimed([], held)
 
-    def _caught(self, jobs: list[Job]) -> list[Job]:
-        held = {task for task in {job.task for job in jobs} if gates_of(task, self._gates)}
-        jobs = [job for job in jobs if job.task in held]
+    def _jobs_to_hold(self, jobs: list[Job]) -> list[Job]:
+        task_names = {job.task for job in jobs}
+        held_tasks = {name for name in task_names if gates_of(name, self._gates)}
+        jobs = [job for job in jobs if job.task in held_tasks]
         load_slots(self._alias, jobs)
         return [job for job in jobs if lacks_ticket(job, self._gates)]
 

@@ -84,11 +84,12 @@ def settled(alias: str, outcomes: Sequence[Outcome]) -> None:
     """Report outcomes of gated jobs, all with the same move, that have just been applied."""
     move, connection = outcomes[0].move, connections[alias]
     load_slots(alias, [each.job for each in outcomes])
-    rows = [
-        (job.id, (job.lease_fence + 1) % FENCE_LIMIT, blocked_delay(each.values.get("delay", 0)))
-        for each in _needing_slots(alias, outcomes)
-        for job in [each.job]
-    ]
+    rows = []
+    for outcome in _needing_slots(alias, outcomes):
+        # The move has already incremented the fence.
+        fence = (outcome.job.lease_fence + 1) % FENCE_LIMIT
+        delay = blocked_delay(outcome.values.get("delay", 0))
+        rows.append((outcome.job.id, fence, delay))
     if rows:
         # No claim may see these jobs before a round has.
         sql.dialect(connection).move(connection, RESCHEDULE, rows)
@@ -188,7 +189,7 @@ def _write_due_times(alias: str, effects: list[_Effect]) -> None:
 
 
 def _write_events(alias: str, effects: list[_Effect]) -> None:
-    """Report the jobs that no worker has lost."""
+    """Write an event for each job that wasn't taken from a worker."""
     connection = connections[alias]
     ids_by_state = defaultdict(list)
     for effect in effects:
@@ -205,7 +206,8 @@ def _write_revocations(alias: str, effects: list[_Effect]) -> None:
     leases = {}
     for job, state, running_until, _ in effects:
         if running_until is not None:
-            # With a time in the past, no round reserves the keys a second time.
+            # `reserve` keeps the keys. A `reserved_until` in the past tells the round that the job
+            # was running, without making it reserve them again.
             events.append(_event(job.pk, state, reserved_until=job.leased_at or EARLIEST))
             leases[job.pk] = (job.fence, running_until)
     Ticket.objects.using(alias).bulk_create(events)

@@ -203,7 +203,7 @@ class _Recall:
 
     def _free_kept_slots(self, holders: list[Entry]) -> None:
         for entry in holders:
-            # Not at a rate, which a suspended loop may have overbooked.
+            # Only limits, because a job that is suspended in `job.each()` may overbook a rate.
             for ticket in entry.of_kind(Ticket.Kind.LIMIT):
                 if _is_kept(ticket) and self._is_excess(ticket):
                     self.tallies.give_back(ticket)
@@ -213,7 +213,7 @@ class _Recall:
         fences = {entry.id: entry.fence for entry in admitted if entry.started_at}
         loops = reservations.suspended(self.changes.alias, names, fences)
         for entry in admitted:
-            # A suspended loop overbooks its rates, and continues all the same.
+            # A job that is suspended in `job.each()` continues although it overbooks its rates.
             slots = entry.of_kind(Ticket.Kind.LIMIT) if entry.id in loops else entry.slots
             if any(map(self._is_excess, slots)):
                 self.tallies.take_back(entry)
@@ -401,7 +401,10 @@ class _Walk:
             self._walk(self.tracker.entries[pk], place)
 
     def _walk(self, entry: Entry, place: Place) -> None:
-        """Take a job as far as it gets while all jobs before this place have had their try."""
+        """Take a job through its gates, until it is admitted, stopped, or must let others try.
+
+        All jobs before `place` have had their try, but those after it have not.
+        """
         path = path_of(entry)
         current = next(ticket for ticket in path if ticket.state == WAITING)
         if not self.tallies[current.gate].has_room(entry, current):

@@ -1,7 +1,8 @@
 """Keeps tickets in step with their jobs: takes and frees keys, and puts jobs in line.
 
 Every rule derives a ticket from the current row of its job. So it doesn't matter who changed the
-job, or how often since the last round.
+job, or how often since the last round. A ticket's `check_at` is its timer: the time at
+which a round checks it again.
 """
 
 from __future__ import annotations
@@ -207,7 +208,8 @@ class Tracker:
     def _running_until(self, entry: Entry, events: list[Ticket]) -> datetime | None:
         """Return until when to reserve the keys of a job that was cancelled while it ran.
 
-        That is in the past if `reservations` has them, which programs that use SQL don't write.
+        The time is in the past if `reservations` has already reserved them. A cancellation in plain
+        SQL writes no reservation, so assume that the job runs for one more visibility timeout.
         """
         ends = [event.reserved_until for event in events if event.reserved_until]
         if not ends and entry.state == State.CANCELLED and entry.leased_at and entry.finished_at:
