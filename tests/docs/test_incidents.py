@@ -11,7 +11,8 @@ from unittest import mock
 from django.test import TestCase
 from django.utils import timezone
 
-from django_nobroker import Job, Queue
+from django_nobroker import Job, Queue, transitions
+from django_nobroker.clock import Ahead
 from django_nobroker.management.base import Verb
 from django_nobroker.testing import run_due
 from tests.support.commands import nobroker
@@ -33,10 +34,20 @@ def report(): pass
 """
 
 
+def section(heading):
+    return page("docs/how-to/incidents.md").text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
 def commands(heading):
     """Return the arguments of each command in a section."""
-    text = page("docs/how-to/incidents.md").text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return [shlex.split(line) for line in re.findall(r"\$ python3 manage.py nobroker (.*)", text)]
+    lines = re.findall(r"\$ python3 manage.py nobroker (.*)", section(heading))
+    return [shlex.split(line) for line in lines]
+
+
+def inline_command(heading, **values):
+    """Return the arguments of the command in a section's prose, with values for placeholders."""
+    [line] = re.findall(r"`nobroker (.*?)`", section(heading))
+    return [values.get(word, word) for word in line.split()]
 
 
 def follow(heading):
@@ -62,9 +73,27 @@ class IncidentGuideTests(Quiet, TestCase):
         self.newsletter.enqueue()
         follow("Stop one task")
         self.assertEqual(self.leased(), ["newsletter"])
-        for arguments, count in zip(commands("Resume it gradually"), (2, 3), strict=True):
-            nobroker(*arguments)
-            self.assertEqual(self.leased(), ["charge"] * count)
+        follow("Resume it gradually")
+        self.assertEqual(self.leased(), ["charge"] * 2)
+        nobroker(*inline_command("Resume it gradually"))
+        self.assertEqual(self.leased(), ["charge"] * 3)
+
+    def test_jobs_that_expired_during_a_pause_are_retried(self):
+        expired = self.charge.using(expires=60).enqueue()
+        self.queue.cancel(id=self.charge.enqueue().id)
+        Job.objects.filter(pk=expired.id).update(expires_at=Ahead(-1))
+        run_due()
+        self.assertEqual(Job.objects.filter(state="cancelled").count(), 2)
+        nobroker(*inline_command("Stop one task", TASK="shop.tasks.charge", TIME="2020-01-01"))
+        self.assertEqual(str(Job.objects.get(state="ready").pk), expired.id)
+
+    def test_cancellation_in_the_admin_is_undone_without_the_running_job(self):
+        self.charge.enqueue_many([((), {})] * 3)
+        running = self.queue.lease_one()
+        transitions.cancel(Job.objects.all())
+        values = {"TASK": "shop.tasks.charge", "START": "2020-01-01", "END": "2999-01-01"}
+        nobroker(*inline_command("Undo a cancellation", **values), stderr=StringIO())
+        self.assertEqual(Job.objects.get(state="cancelled").pk, running.pk)
 
     def test_urgent_job_overtakes_a_flood(self):
         self.newsletter.enqueue_many([((), {})] * 20)
