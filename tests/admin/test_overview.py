@@ -56,7 +56,8 @@ class FindingTests(PageTestCase):
             self.assertContains(self.client.get(URL), text)
 
     def test_missing_migration_is_reported_without_reading_the_counters(self):
-        count_attempts("shop.pay", failed=9)
+        fail_jobs("shop.pay")
+        self.assertContains(self.client.get(URL), "Failing")
         with mock.patch.object(formats, "version", side_effect=DatabaseNotReady("Run migrate.")):
             page = self.client.get(URL)
         self.assertContains(page, "Run migrate.")
@@ -161,8 +162,9 @@ class FindingTests(PageTestCase):
 
     @override_settings(NOBROKER={"KEEP_DEAD": 0})
     def test_deleted_deaths_of_uncounted_tasks_link_to_no_list(self):
-        count_attempts(TaskTotal.OTHERS, failed=9, dead=9, at=ago(90))
-        Minute.objects.create(queue="orders", minute=ago(90), failed=9, dead=9)
+        minute = ago(180)
+        count_attempts(TaskTotal.OTHERS, failed=9, dead=9, at=minute)
+        Minute.objects.create(queue="orders", minute=minute, failed=9, dead=9)
         [row] = self.client.get(URL).context["findings"]
         self.assertRegex(row.figure, "^9 of 9 jobs failed")
 

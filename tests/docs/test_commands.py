@@ -109,6 +109,11 @@ class ReferenceTests(SimpleTestCase):
     def described_options(self, name):
         return options_in(page(REFERENCE).section(f"`{name}`").partition("\n###")[0])
 
+    def test_every_verb_and_alias_is_in_the_introduction(self):
+        introduction = page(REFERENCE).section("`nobroker`").partition("\n###")[0]
+        for name in found():
+            self.assertIn(f"`{name}`", introduction)
+
     def test_every_verb_is_described_with_its_options(self):
         reference = page(REFERENCE)
         for name, verb in own_verbs().items():

@@ -31,7 +31,12 @@ SERIES = {
     'nobroker_jobs{queue="%s",state="ready"}': {"unserved": "5", "slow": "5", "paused": "5"},
     'nobroker_queue_unserved{queue="%s"}': {"unserved": "1", "slow": "0", "paused": "0"},
     'nobroker_queue_paused{queue="%s"}': {"unserved": "0", "slow": "0", "paused": "1"},
-    'nobroker_oldest_due_seconds{queue="%s"}': {"unserved": "9", "slow": "960", "paused": "960"},
+    'nobroker_oldest_due_seconds{queue="%s"}': {
+        "unserved": "9",
+        "busy": "840",
+        "slow": "960",
+        "paused": "960",
+    },
     'nobroker_jobs_dead_total{queue="%s"}': {"slow": "7", "dying": "0x20 1+1x10"},
     'nobroker_task_attempts_failed_total{task="%s"}': {
         "mail": "0+9x40",

@@ -124,7 +124,9 @@ class TranscriptTests(Quiet, TestCase):
     def test_examples_print_what_they_show(self):
         for name in PAGES:
             text = page(name).text
-            for block in page(name).of("console"):
+            blocks = page(name).of("console")
+            self.assertTrue(blocks)
+            for block in blocks:
                 if "nobroker_work" in block.text:
                     continue
                 with self.subTest(name, line=block.line):

@@ -332,6 +332,26 @@ class ThreadTests(ProgressCase):
             self.finish(handler, "cancelled")
         self.assertEqual(len(raised), 2)
 
+    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
+    @mock.patch.object(reporting, "CHECK_EVERY", 0)
+    def test_reports_and_cancellations_do_not_wait_for_a_renewal(self):
+        raised = []
+
+        def report(job):
+            try:
+                job.set_progress(0.5)
+            except LeaseLost:
+                raised.append(True)
+
+        def handler(job):
+            elsewhere(report, job)
+            eventually(lambda: visible(job) == (0.5, ""))
+            Queue().cancel(id=job.id)
+            elsewhere(report, job)
+
+        self.finish(handler, "cancelled")
+        self.assertEqual(raised, [True])
+
     def report_while_refused(self, job):
         connection.close()
         refusal = OperationalError("the database system is starting up")
