@@ -66,7 +66,13 @@ class Kind(Enum):
     OTHER_ENVIRONMENT = "other_environment", Level.PROBLEM, "database"
 
     CRASHING = "crashing", Level.WARNING, "task", (), _FAILS_STRICT
-    FAILING_TASK = "failing_task", Level.WARNING, "task", ("crashing", "unknown_task"), _FAILS_STRICT
+    FAILING_TASK = (
+        "failing_task",
+        Level.WARNING,
+        "task",
+        ("crashing", "unknown_task"),
+        _FAILS_STRICT,
+    )
     UNKNOWN_TASK = "unknown_task", Level.WARNING, "task", (), _FAILS_STRICT
     LONG_WAIT = "long_wait", Level.WARNING, "queue", _NOT_MOVING, _FAILS_STRICT
     LONG_PAUSE = "long_pause", Level.WARNING, "task", (), _FAILS_STRICT

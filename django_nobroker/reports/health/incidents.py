@@ -15,7 +15,16 @@ from ...models import Attempt, Minute, TaskInterval, TaskTotal
 from ..statistics import task_stats
 from . import failed_jobs
 from .failed_jobs import Subject
-from .failing import DAY, HOUR, WINDOW_JOBS, MINUTE, FailedJob, Interval, failing_since, history_start
+from .failing import (
+    DAY,
+    HOUR,
+    MINUTE,
+    WINDOW_JOBS,
+    FailedJob,
+    Interval,
+    failing_since,
+    history_start,
+)
 from .failures import RETRY, FailedAttempt
 from .findings import JobCounts
 
