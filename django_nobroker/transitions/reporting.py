@@ -42,6 +42,8 @@ class Deferred:
     is_held = True
     # When a library's thread may ask the database for that again.
     next_check = 0.0
+    # Whether the project's transactions see one snapshot. Only a library's thread finds that out.
+    has_one_snapshot: bool | None = None
 
     def __init__(self, is_managed_thread: Callable[[], bool]) -> None:
         # Returns whether the worker cleans up the calling thread's connections.
@@ -62,8 +64,9 @@ def record(alias: str, job: Job, report: Report) -> bool:
         if deferred.pid != os.getpid():
             return _record_without_worker(connection, job, report)
         if is_library_thread:
+            is_held = _check_lease(connection, job)
             deferred.newest = report
-            return _check_lease(alias, job)
+            return is_held
         return _record_despite_outage(connection, job, report)
 
 
@@ -73,15 +76,17 @@ def _record_without_worker(connection: BaseDatabaseWrapper, job: Job, report: Re
     return despite_cursor(_write, connection, job, report)
 
 
-def _check_lease(alias: str, job: Job) -> bool:
+def _check_lease(connection: BaseDatabaseWrapper, job: Job) -> bool:
     """Return whether the job is still held. Ask the database at most once per CHECK_EVERY."""
     deferred: Deferred = job.deferred_progress
     if deferred.is_held and monotonic() >= deferred.next_check:
         # Set first, so that other threads don't connect while this one waits for the server.
         deferred.next_check = monotonic() + CHECK_EVERY
         with suppress(InterfaceError, OperationalError):
-            if not _is_held(alias, job):
+            if not _is_held(connection.alias, job):
                 deferred.is_held = False
+            if deferred.has_one_snapshot is None:
+                deferred.has_one_snapshot = sql.dialect(connection).has_one_snapshot(connection)
     return deferred.is_held
 
 
@@ -153,6 +158,15 @@ def supersede(job: Job, report: Report) -> None:
 def unsaved(jobs: Iterable[Job]) -> list[Job]:
     """Return the jobs whose newest report the worker has yet to write."""
     return [job for job in jobs if (one := job.deferred_progress) and one.newest is not one.saved]
+
+
+def waits_for_renewal(job: Job) -> bool:
+    """Return whether the worker may write the job's report only when it renews the lease.
+
+    Under REPEATABLE READ, any write to the job's row makes an ack fail in a transaction that the
+    handler has begun since it reported.
+    """
+    return bool(job.deferred_progress.has_one_snapshot)
 
 
 def save(alias: str, jobs: Sequence[Job], *, skip_locked: bool = True) -> set[int]:

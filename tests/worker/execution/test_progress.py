@@ -352,6 +352,33 @@ class ThreadTests(ProgressCase):
         self.finish(handler, "cancelled")
         self.assertEqual(raised, [True])
 
+    @on_servers
+    @skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
+    def test_report_does_not_fail_an_ack_in_a_later_snapshot(self):
+        def handler(job):
+            elsewhere(job.set_progress, 0.5, "kept")
+            with transaction.atomic():
+                Group.objects.count()
+                # The first of two ticks of the renewer is over once the second begins.
+                with mock.patch.object(reporting, "unsaved", wraps=reporting.unsaved) as ticks:
+                    eventually(lambda: ticks.call_count >= 2)
+                self.assertNotEqual(visible(job), (0.5, "kept"))
+                Queue().ack(job)
+
+        with project_default(REPEATABLE_READ[connection.vendor]):
+            self.assertEqual(self.finish(handler).progress_note, "kept")
+
+    @on_servers
+    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3})
+    def test_report_beside_snapshots_is_saved_with_a_renewal(self):
+        def handler(job):
+            elsewhere(job.set_progress, 0.5, "kept")
+            eventually(lambda: visible(job) == (0.5, "kept"))
+
+        with project_default(REPEATABLE_READ[connection.vendor]):
+            self.finish(handler)
+
     def report_while_refused(self, job):
         connection.close()
         refusal = OperationalError("the database system is starting up")
