@@ -132,6 +132,19 @@ class FailedJobTests(Quiet, TestCase):
         fail_jobs(PAY, count=2, dead=False)
         self.assertEqual((failing(), found(Kind.POLLING)), ([PAY], []))
 
+    def test_retries_behind_a_flood_are_polls_only_without_an_error(self):
+        outage = fail_jobs(PAY, dead=False, error_class=failures.RETRY)
+        chained = "The above exception was the direct cause of the following exception:"
+        Attempt.objects.filter(job__in=outage).update(traceback=chained)
+        fail_jobs("shop.poll", dead=False, error_class=failures.RETRY)
+        fail_jobs("shop.flood", count=10, dead=False, error_class=failures.RETRY)
+        with (
+            mock.patch.object(failures, "RECENT_ROWS", 10),
+            mock.patch.multiple(failed_jobs, RECENT_ROWS=10, WINDOW_JOBS=5),
+        ):
+            self.assertEqual(failing(), [PAY])
+            self.assertEqual(len(found(Kind.POLLING)), 2)
+
     def test_task_fails_until_all_its_queues_are_paused(self):
         for queue in ("mail", "bulk"):
             fail_jobs(PAY, queue=queue, dead=False)

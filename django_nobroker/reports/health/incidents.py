@@ -119,6 +119,11 @@ def _polls(alias: str, jobs: Sequence[FailedJob], attempts: Sequence[FailedAttem
         return False
     ids = [each.id for each in attempts if each.job in asking and each.error_class == RETRY]
     newest = ids[-TRACEBACKS:]
+    if not newest:
+        # Another task's flood has pushed these attempts out of those that were read.
+        retries = Attempt.objects.using(alias).filter(error_class=RETRY)
+        of_newest_jobs = retries.filter(job__in=sorted(asking)[-TRACEBACKS:]).order_by("-pk")
+        newest = list(of_newest_jobs.values_list("pk", flat=True)[:TRACEBACKS])
     # Python prints these words between chained exceptions.
     chained = Attempt.objects.using(alias).filter(traceback__contains="above exception")
     return chained.filter(pk__in=newest).count() <= STRAY * len(newest)
