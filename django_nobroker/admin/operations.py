@@ -109,6 +109,10 @@ class Operation:
             done = [(job, self._log_message(job, chosen)) for job in before]
             journal.record(request, done, flag=self.flag)
 
+        # A subclass's get_queryset() is made for its list. A grouped query can't lock its rows.
+        jobs = jobs.prefetch_related(None)
+        if jobs.query.distinct or jobs.query.group_by is not None:
+            jobs = Job.objects.using(jobs.db).filter(pk__in=jobs.values("pk"))
         return self.stepper(STEP, jobs, change, log, after=after)
 
     def asked(self, count: int, *, is_estimate: bool = False) -> dict[str, Any]:

@@ -1,15 +1,19 @@
-"""A project's subclass of JobAdmin keeps its own actions and its own ChangeList."""
+"""A project's subclass of JobAdmin keeps its own actions, ChangeList and queryset."""
 
 from unittest import mock
 
 from django.contrib import admin
 from django.contrib.admin.views.main import ChangeList
 from django.contrib.auth.models import User
-from django.test import RequestFactory, SimpleTestCase
+from django.db.models import Count, Prefetch
+from django.test import RequestFactory, SimpleTestCase, tag
+from django.urls import reverse
 
 from django_nobroker import Job, Queue
 from django_nobroker.admin import JobAdmin
+from django_nobroker.models import Step
 from tests.support.admin_pages import JOBS, PageTestCase
+from tests.support.reports import fail_jobs
 
 
 def action_named(name):
@@ -61,3 +65,33 @@ class ChangeListTests(PageTestCase):
             for action, state in (("cancel", "cancelled"), ("retry", "ready")):
                 self.confirm(self.client.post(JOBS, {"action": action, **data}))
                 self.assertEqual(Job.objects.get().state, state)
+
+
+@tag("locks")
+class QuerysetTests(PageTestCase):
+    def assert_pages_work(self, change):
+        original = JobAdmin.get_queryset
+        self.enterContext(
+            mock.patch.object(JobAdmin, "get_queryset", lambda *args: change(original(*args)))
+        )
+        [dead] = fail_jobs("shop.pay", count=1)
+        Queue().enqueue_many(range(12), delay=3600)
+        overview = self.client.get(reverse("admin:nobroker_joboverview_changelist"))
+        self.assertContains(overview, "shop.pay")
+        self.assertEqual(len(self.listed(self.client.get(JOBS))), 13)
+        data = {"index": 0, "select_across": 1, "_selected_action": dead.pk}
+        self.confirm(self.client.post(JOBS, {"action": "cancel", **data}))
+        question = self.client.post(JOBS, {"action": "retry", **data})
+        self.assertContains(question, "12 cancelled jobs keep their scheduled times")
+        self.confirm(question)
+        self.assertEqual(Job.objects.filter(state="ready").count(), 13)
+
+    def test_distinct(self):
+        self.assert_pages_work(lambda jobs: jobs.distinct())
+
+    def test_aggregate(self):
+        self.assert_pages_work(lambda jobs: jobs.annotate(step_count=Count("steps")))
+
+    def test_prefetch(self):
+        steps = Prefetch("steps", Step.objects.using("default"))
+        self.assert_pages_work(lambda jobs: jobs.prefetch_related(steps))

@@ -56,12 +56,13 @@ class Cancelled(NamedTuple):
 
 
 def count_cancelled(jobs: JobQuerySet) -> Cancelled:
-    """Count each kind in one query."""
+    """Count each kind."""
     cancelled = jobs.filter(state=State.CANCELLED).order_by()
     counts = cancelled.aggregate(
         held=Count("pk", filter=HELD),
         merged=Count("pk", filter=MERGED),
         expired=Count("pk", filter=EXPIRED),
-        scheduled=Count("pk", filter=cancelled_before_its_time()),
     )
-    return Cancelled(**counts)
+    # Django can't aggregate by this subquery if an admin's queryset is distinct or grouped.
+    scheduled = cancelled.filter(cancelled_before_its_time()).count()
+    return Cancelled(**counts, scheduled=scheduled)

@@ -133,7 +133,7 @@ def _with_small_texts(jobs: Any, with_tracebacks: bool = True) -> Iterator[Any]:
         small_payload=Case(When(is_small, then=F("payload_text")), output_field=RawTextField()),
         error_start=Substr("last_error", 1, MAX_FETCHED, output_field=RawTextField()),
     )
-    left = rows.iterator()
+    left = rows.prefetch_related(None).iterator()
     while chunk := list(islice(left, CHUNK)):
         messages = {job.pk: job.error_start for job in chunk}
         tracebacks = last_tracebacks(jobs.db, messages) if with_tracebacks else {}
