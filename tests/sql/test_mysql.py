@@ -2,7 +2,7 @@
 
 from unittest import mock, skipUnless
 
-from django.db import OperationalError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, SerializationError, sql
@@ -90,3 +90,17 @@ class FloorTests(TransactionTestCase):
             old = mock.Mock(mysql_server_info="8.0", vendor="mysql", display_name="MySQL")
             old.get_database_version.return_value = version
             self.assertEqual([error.id for error in checks._version(old)], expected)
+
+
+@skipUnless(DIALECT.name == "MySQL", "for MySQL and MariaDB")
+class CharacterSetTests(TransactionTestCase):
+    def test_text_that_the_session_cannot_send_does_not_look_like_an_outage(self):
+        if not connection.mysql_is_mariadb:
+            self.skipTest("MySQL has other errors for such text")
+        Queue().enqueue(1)
+        job = Queue().lease_one()
+        self.addCleanup(connection.close)
+        with connection.cursor() as cursor:
+            cursor.execute("SET NAMES utf8mb3")
+        with self.assertRaises(IntegrityError):
+            job.set_progress(0.5, "\N{PEAR}")
