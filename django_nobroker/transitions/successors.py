@@ -52,9 +52,9 @@ def _attempt(failed: Job, successor: Job, failure: Failure, number: int) -> Atte
     # A text is masked by the secrets in its job's payload, and a retry may have other arguments.
     keys = conf.current().secret_keys
     positions = secret_positions(failed.task, keys)
-    before = Redactor(keys).learn(failed.payload_text, keys, positions)
-    after = Redactor(keys).learn(successor.payload_text, keys, positions)
-    gone = before.without(after)
+    gone = Redactor(keys).learn(failed.payload_text, keys, positions)
+    if gone:
+        gone = gone.without(Redactor(keys).learn(successor.payload_text, keys, positions))
     hide = gone.hide if gone else str
     return Attempt(
         job_id=successor.pk,
