@@ -90,6 +90,8 @@ class FailedJobTests(Quiet, TestCase):
         fail_jobs("shop.dead", at=minute("default", back=8, failed=3, dead=3).minute)
         fail_jobs("shop.flood", count=10)
         fail_jobs("shop.flood", count=10, dead=False)
+        # A gap in the IDs doesn't shorten the search.
+        Job.objects.create(pk=Job.objects.latest("pk").pk + 10**6, payload_text="1")
         with (
             mock.patch.object(failures, "RECENT_ROWS", 10),
             mock.patch.multiple(failed_jobs, RECENT_ROWS=10, WINDOW_JOBS=5),

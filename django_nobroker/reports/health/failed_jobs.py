@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db.models import Case, Exists, Max, OuterRef, Q, When
+from django.db.models import Case, Exists, OuterRef, Q, When
 
 from ... import conf
 from ...models import Job, Minute, State, Ticket
@@ -92,8 +92,9 @@ def _rows(jobs: Any) -> list[Any]:
 def _behind_flood(alias: str, now: datetime, known: Sequence[Any]) -> list[Any]:
     """Return the retrying jobs of the tasks that aren't already known to have many."""
     jobs = Job.objects.using(alias)
-    newest = jobs.aggregate(pk=Max("pk"))["pk"] or 0
-    recent = jobs.filter(pk__gt=newest - BEHIND_FLOOD, created_at__gt=now - DAY)
+    # Counted, not subtracted, because IDs have gaps. On SQLite, they are times.
+    too_old = jobs.order_by("-pk").values_list("pk", flat=True)[BEHIND_FLOOD:].first() or 0
+    recent = jobs.filter(pk__gt=too_old, created_at__gt=now - DAY)
     retrying = recent.filter(Q(attempts__gt=0) | _IS_SUCCESSOR, state=State.READY)
     for (task, queue), count in Counter((row.task, row.queue) for row in known).items():
         if count >= WINDOW_JOBS:
