@@ -115,7 +115,7 @@ def _incident(
 
 def _polls(alias: str, jobs: Sequence[FailedJob], attempts: Sequence[FailedAttempt]) -> bool:
     """Return whether jobs have raised Retry without an error behind it, but for a stray few."""
-    if not (asking := {job.id for job in jobs if job.asked_for_retry}):
+    if not (asking := {job.id for job in jobs if job.id and job.asked_for_retry}):
         return False
     ids = [each.id for each in attempts if each.job in asking and each.error_class == RETRY]
     newest = ids[-TRACEBACKS:]
