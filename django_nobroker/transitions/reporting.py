@@ -7,7 +7,11 @@ A report is written at once, unless it can be left to the job's worker and one o
 - The write has failed because of a lock, a timeout or a READ ONLY transaction.
 - The handler's connection is busy with a statement such as COPY.
 - The handler's connection is lost or refused. An error would make the job repeat its work.
-- It comes from a library's thread, which would have to connect for each report.
+- It comes from a library's thread: one that the worker doesn't manage, and that has no connection.
+  Such threads connect at most once per CHECK_EVERY, to check the lease and write their report.
+
+The worker's renewer writes the remaining reports at its next tick, or in the last two cases with a
+renewal. `settle.apply` writes whatever is left when the job ends.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from .moves import PROGRESS, skipping
 
 # A fraction and a note.
 Report = tuple[float, str]
-# Seconds between two connections of a library's threads, which ask whether the job is still held.
+# Seconds between two connections of a library's threads.
 CHECK_EVERY = 1.0
 
 
@@ -36,20 +40,27 @@ class Deferred:
 
     # The handler's newest report.
     newest: Report | None = None
-    # The last report that the worker has written. Only the worker sets it.
+    # The last report that `save` has written.
     saved: Report | None = None
     # False once the worker, or a library's thread, has found that the lease has ended.
     is_held = True
-    # When a library's thread may ask the database for that again.
+    # When a library's thread may connect again.
     next_check = 0.0
-    # Whether the project's transactions see one snapshot. Only a library's thread finds that out.
-    has_one_snapshot: bool | None = None
+    # Whether the worker writes the report only with a renewal or the outcome. The handler may have
+    # begun a transaction with one snapshot, whose ack fails if another session writes the row.
+    waits_for_renewal = False
 
     def __init__(self, is_managed_thread: Callable[[], bool]) -> None:
         # Returns whether the worker cleans up the calling thread's connections.
         self.is_managed_thread = is_managed_thread
         # A process that the handler forks must write its reports itself.
         self.pid = os.getpid()
+
+    def leave(self, report: Report, *, waits_for_renewal: bool = False) -> None:
+        """Leave a report to the worker."""
+        # Set first, since the worker's thread may find the report at any moment.
+        self.waits_for_renewal = waits_for_renewal
+        self.newest = report
 
 
 def record(alias: str, job: Job, report: Report) -> bool:
@@ -64,9 +75,7 @@ def record(alias: str, job: Job, report: Report) -> bool:
         if deferred.pid != os.getpid():
             return _record_without_worker(connection, job, report)
         if is_library_thread:
-            is_held = _check_lease(connection, job)
-            deferred.newest = report
-            return is_held
+            return _record_from_library(connection, job, report)
         return _record_despite_outage(connection, job, report)
 
 
@@ -76,18 +85,26 @@ def _record_without_worker(connection: BaseDatabaseWrapper, job: Job, report: Re
     return despite_cursor(_write, connection, job, report)
 
 
-def _check_lease(connection: BaseDatabaseWrapper, job: Job) -> bool:
-    """Return whether the job is still held. Ask the database at most once per CHECK_EVERY."""
+def _record_from_library(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
     deferred: Deferred = job.deferred_progress
+    deferred.leave(report, waits_for_renewal=True)
     if deferred.is_held and monotonic() >= deferred.next_check:
         # Set first, so that other threads don't connect while this one waits for the server.
         deferred.next_check = monotonic() + CHECK_EVERY
-        with suppress(InterfaceError, OperationalError):
+        # After an error, the report stays with the worker.
+        with suppress(Error):
             if not _is_held(connection.alias, job):
                 deferred.is_held = False
-            if deferred.has_one_snapshot is None:
-                deferred.has_one_snapshot = sql.dialect(connection).has_one_snapshot(connection)
+            elif _can_write_beside_handler(connection):
+                save(connection.alias, [job])
     return deferred.is_held
+
+
+def _can_write_beside_handler(connection: BaseDatabaseWrapper) -> bool:
+    # The handler may be waiting for this thread in a transaction. The write would wait for its
+    # lock on SQLite, and make its ack fail under REPEATABLE READ.
+    dialect = sql.dialect(connection)
+    return not (dialect.is_write_locked(connection) or dialect.has_one_snapshot(connection))
 
 
 def _record_despite_outage(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
@@ -100,7 +117,7 @@ def _record_despite_outage(connection: BaseDatabaseWrapper, job: Job, report: Re
     # A broken connection stays open. Otherwise, the handler's next query would silently run in a
     # new session, without the locks and settings of the old one.
     deferred: Deferred = job.deferred_progress
-    deferred.newest = report
+    deferred.leave(report, waits_for_renewal=True)
     return deferred.is_held
 
 
@@ -110,7 +127,7 @@ def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
     if sql.dialect(connection).in_statement(connection):
         # A transaction's isolation level can't be queried now, so its report is dropped.
         if not compat.in_transaction(connection):
-            deferred.newest = report
+            deferred.leave(report)
         return True
     if not _should_defer(connection):
         supersede(job, report)
@@ -121,7 +138,7 @@ def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
         except Error as error:
             if connection.needs_rollback or not _may_work_later(connection, error):
                 raise
-    deferred.newest = report
+    deferred.leave(report)
     return _is_held(alias, job)
 
 
@@ -158,15 +175,6 @@ def supersede(job: Job, report: Report) -> None:
 def unsaved(jobs: Iterable[Job]) -> list[Job]:
     """Return the jobs whose newest report the worker has yet to write."""
     return [job for job in jobs if (one := job.deferred_progress) and one.newest is not one.saved]
-
-
-def waits_for_renewal(job: Job) -> bool:
-    """Return whether the worker may write the job's report only when it renews the lease.
-
-    Under REPEATABLE READ, any write to the job's row makes an ack fail in a transaction that the
-    handler has begun since it reported.
-    """
-    return bool(job.deferred_progress.has_one_snapshot)
 
 
 def save(alias: str, jobs: Sequence[Job], *, skip_locked: bool = True) -> set[int]:

@@ -23,6 +23,10 @@ from tests.support.work import Quiet, eventually, fresh, work
 TAGS = ["locks"]
 
 on_servers = skipIf(connection.vendor == "sqlite", "SQLite has only one writer")
+needs_own_sql = skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+sets_own_isolation = skipUnless(
+    connection.vendor == "postgresql", "others set the level before the transaction"
+)
 SHORT_LOCK_WAIT = {
     "postgresql": "SET lock_timeout = 10",
     "mysql": "SET SESSION innodb_lock_wait_timeout = 1",
@@ -37,6 +41,23 @@ REPEATABLE_READ = {
 def visible(job):
     """Return the progress that another session sees."""
     return elsewhere(Job.objects.values_list("progress", "progress_note").get, pk=job.pk)
+
+
+def wait_for_renewer():
+    """Wait for one full tick of the renewer, which is over once the next one begins."""
+    with mock.patch.object(reporting, "unsaved", wraps=reporting.unsaved) as ticks:
+        eventually(lambda: ticks.call_count >= 2)
+
+
+def read_in_snapshot():
+    execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    Group.objects.count()
+    wait_for_renewer()
+
+
+def report_twice(job):
+    job.set_progress(0.25, "first")
+    job.set_progress(0.5, "second")
 
 
 @override_settings(NOBROKER={"MAX_ATTEMPTS": 1})
@@ -153,8 +174,8 @@ class TransactionTests(ProgressCase):
         self.assertEqual(self.finish(handler).progress_note, "child")
 
 
-@skipUnless(connection.vendor == "postgresql", "others set the level before the transaction")
-@skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+@sets_own_isolation
+@needs_own_sql
 class OwnIsolationTests(ProgressCase):
     def report(self, job):
         execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -193,7 +214,7 @@ class OwnIsolationTests(ProgressCase):
 
 @tag("driver")
 @skipUnless(connection.vendor == "postgresql", "needs COPY")
-@skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+@needs_own_sql
 class CopyTests(ProgressCase):
     def load(self, job):
         class Source(io.StringIO):
@@ -242,7 +263,7 @@ class LockTests(ProgressCase):
         self.assertEqual(self.finish(handler).progress_note, "kept")
 
     @on_servers
-    @skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
+    @needs_own_sql
     def test_renewal_since_the_snapshot_does_not_fail_the_job(self):
         @transaction.atomic
         def handler(job):
@@ -352,33 +373,6 @@ class ThreadTests(ProgressCase):
         self.finish(handler, "cancelled")
         self.assertEqual(raised, [True])
 
-    @on_servers
-    @skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the database's own SQL")
-    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
-    def test_report_does_not_fail_an_ack_in_a_later_snapshot(self):
-        def handler(job):
-            elsewhere(job.set_progress, 0.5, "kept")
-            with transaction.atomic():
-                Group.objects.count()
-                # The first of two ticks of the renewer is over once the second begins.
-                with mock.patch.object(reporting, "unsaved", wraps=reporting.unsaved) as ticks:
-                    eventually(lambda: ticks.call_count >= 2)
-                self.assertNotEqual(visible(job), (0.5, "kept"))
-                Queue().ack(job)
-
-        with project_default(REPEATABLE_READ[connection.vendor]):
-            self.assertEqual(self.finish(handler).progress_note, "kept")
-
-    @on_servers
-    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3})
-    def test_report_beside_snapshots_is_saved_with_a_renewal(self):
-        def handler(job):
-            elsewhere(job.set_progress, 0.5, "kept")
-            eventually(lambda: visible(job) == (0.5, "kept"))
-
-        with project_default(REPEATABLE_READ[connection.vendor]):
-            self.finish(handler)
-
     def report_while_refused(self, job):
         connection.close()
         refusal = OperationalError("the database system is starting up")
@@ -391,6 +385,17 @@ class ThreadTests(ProgressCase):
 
     def test_refused_connection_of_the_handler_does_not_fail_the_job(self):
         self.assertEqual(self.finish(self.report_while_refused).progress_note, "refused")
+
+    @sets_own_isolation
+    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
+    def test_report_without_a_connection_does_not_fail_an_ack_in_a_later_snapshot(self):
+        def handler(job):
+            self.report_while_refused(job)
+            with transaction.atomic():
+                read_in_snapshot()
+                Queue().ack(job)
+
+        self.assertEqual(self.finish(handler).progress_note, "refused")
 
     @skipUnless(connection.vendor == "postgresql", "ends a session on the server")
     def test_lost_connection_fails_only_the_handlers_own_query(self):
@@ -441,3 +446,97 @@ class ThreadTests(ProgressCase):
             self.assertTrue(elsewhere(query_and_report, job))
 
         self.finish(handler)
+
+
+@override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
+@mock.patch.object(reporting, "CHECK_EVERY", 3600)
+class BurstTests(ProgressCase):
+    """A library's thread reports twice between two checks, and the handler goes on."""
+
+    def test_only_the_first_report_is_written_before_a_renewal(self):
+        def handler(job):
+            elsewhere(report_twice, job)
+            self.assertEqual(visible(job), (0.25, "first"))
+            wait_for_renewer()
+            self.assertEqual(visible(job), (0.25, "first"))
+
+        self.assertEqual(self.finish(handler).progress_note, "second")
+
+    @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3})
+    def test_last_report_shows_while_the_job_runs(self):
+        def handler(job):
+            elsewhere(report_twice, job)
+            eventually(lambda: visible(job) == (0.5, "second"))
+
+        self.finish(handler)
+
+    @on_servers
+    def test_report_in_a_later_transaction_does_not_wait_for_a_renewal(self):
+        def handler(job):
+            elsewhere(report_twice, job)
+            with transaction.atomic():
+                job.set_progress(0.75, "rows")
+                eventually(lambda: visible(job) == (0.75, "rows"))
+
+        self.finish(handler)
+
+    @on_servers
+    @needs_own_sql
+    def test_reports_during_a_transaction_do_not_fail_its_ack_under_repeatable_read(self):
+        @transaction.atomic
+        def handler(job):
+            Group.objects.count()
+            elsewhere(report_twice, job)
+            wait_for_renewer()
+            self.assertEqual(visible(job), (None, ""))
+            Queue().ack(job)
+
+        with project_default(REPEATABLE_READ[connection.vendor]):
+            self.assertEqual(self.finish(handler).progress_note, "second")
+
+    @sets_own_isolation
+    def test_ack_succeeds_in_a_later_snapshot(self):
+        def handler(job):
+            elsewhere(report_twice, job)
+            # This supersedes the second report, and must not make the worker write any sooner.
+            job.set_progress(0.75, "own")
+            with transaction.atomic():
+                read_in_snapshot()
+                Queue().ack(job)
+
+        self.assertEqual(self.finish(handler).progress_note, "own")
+
+    @sets_own_isolation
+    @needs_own_sql
+    def test_step_is_saved_in_a_later_snapshot(self):
+        def handler(job):
+            elsewhere(report_twice, job)
+            job.step("export", read_in_snapshot)
+
+        self.assertEqual(self.finish(handler).progress_note, "second")
+
+    @needs_own_sql
+    def test_thread_does_not_wait_for_the_lock_of_its_handler(self):
+        timeouts = []
+
+        def note_timeout(execute, statement, *args):
+            try:
+                return execute(statement, *args)
+            except OperationalError:
+                # SQLite's probe for its lock is meant to fail.
+                if statement != "BEGIN IMMEDIATE":
+                    timeouts.append(statement)
+                raise
+
+        def report(job):
+            with connection.execute_wrapper(note_timeout):
+                report_twice(job)
+
+        @transaction.atomic
+        def handler(job):
+            Queue().extend(job, 3600)
+            elsewhere(report, job)
+
+        with project_default(SHORT_LOCK_WAIT[connection.vendor]):
+            self.assertEqual(self.finish(handler).progress_note, "second")
+        self.assertEqual(timeouts, [])
