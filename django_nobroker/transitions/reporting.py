@@ -18,9 +18,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 
-from django.db import Error, InterfaceError, OperationalError, connections, transaction
+from django.db import (
+    DataError,
+    Error,
+    IntegrityError,
+    InterfaceError,
+    OperationalError,
+    connections,
+    transaction,
+)
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, sql
@@ -122,7 +130,6 @@ def _record_despite_outage(connection: BaseDatabaseWrapper, job: Job, report: Re
 
 
 def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
-    alias = connection.alias
     deferred = job.deferred_progress
     if sql.dialect(connection).in_statement(connection):
         # A transaction's isolation level can't be queried now, so its report is dropped.
@@ -132,14 +139,20 @@ def _record(connection: BaseDatabaseWrapper, job: Job, report: Report) -> bool:
     if not _should_defer(connection):
         supersede(job, report)
         try:
-            # In a savepoint, so that an error doesn't break the handler's transaction.
-            with transaction.atomic(using=alias) if connection.in_atomic_block else nullcontext():
+            with _savepoint(connection):
                 return despite_cursor(_write, connection, job, report)
         except Error as error:
             if connection.needs_rollback or not _may_work_later(connection, error):
                 raise
     deferred.leave(report)
-    return _is_held(alias, job)
+    return _is_held(connection.alias, job)
+
+
+def _savepoint(connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
+    """Keep an error in the block from breaking the handler's transaction, if there is one."""
+    if connection.in_atomic_block:
+        return transaction.atomic(using=connection.alias)
+    return nullcontext()
 
 
 def _is_held(alias: str, job: Job) -> bool:
@@ -183,7 +196,13 @@ def save(alias: str, jobs: Sequence[Job], *, skip_locked: bool = True) -> set[in
     reports = [(job, job.deferred_progress.newest) for job in jobs]
     rows = [(job.id, job.lease_fence, *report) for job, report in reports]
     move = skipping(PROGRESS) if skip_locked else PROGRESS
-    written = sql.dialect(connection).move(connection, move, rows)
+    try:
+        with _savepoint(connection):
+            written = sql.dialect(connection).move(connection, move, rows)
+    except (DataError, IntegrityError, UnicodeError):
+        # The character set lacks a character of a note. That must not block the job's outcome.
+        rows = [(*row, note.encode("ascii", "replace").decode()) for *row, note in rows]
+        written = sql.dialect(connection).move(connection, move, rows)
     for job, report in reports:
         # A transaction may yet be rolled back.
         if job.id in written and not connection.in_atomic_block:

@@ -540,3 +540,37 @@ class BurstTests(ProgressCase):
         with project_default(SHORT_LOCK_WAIT[connection.vendor]):
             self.assertEqual(self.finish(handler).progress_note, "second")
         self.assertEqual(timeouts, [])
+
+
+@needs_own_sql
+class CharacterSetTests(ProgressCase):
+    def setUp(self):
+        super().setUp()
+        if connection.vendor == "postgresql":
+            # A database in LATIN1 refuses the note with the same error.
+            check = "CHECK (convert_to(progress_note, 'LATIN1') IS NOT NULL)"
+            execute(f"ALTER TABLE nobroker_job ADD CONSTRAINT latin1_note {check}")
+            self.addCleanup(execute, "ALTER TABLE nobroker_job DROP CONSTRAINT latin1_note")
+        elif connection.vendor == "mysql" and connection.mysql_is_mariadb:
+            self.enterContext(project_default("SET NAMES utf8mb3"))
+        else:
+            self.skipTest("stores any note")
+
+    def test_note_that_cannot_be_stored_does_not_block_the_outcome(self):
+        def report(job):
+            elsewhere(job.set_progress, 0.25, "\N{PEAR}.png")
+            elsewhere(job.set_progress, 0.5, "\N{PEAR}.jpg")
+
+        @transaction.atomic
+        def in_transaction(job):
+            job.set_progress(0.5, "\N{PEAR}.jpg")
+
+        @transaction.atomic
+        def ack(job):
+            report(job)
+            Queue().ack(job)
+
+        for handler in (report, in_transaction, ack):
+            with self.subTest(handler.__name__):
+                job = self.finish(handler)
+                self.assertEqual((job.progress, job.progress_note), (0.5, "?.jpg"))
