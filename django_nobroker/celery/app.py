@@ -50,13 +50,15 @@ def is_own(app: Celery) -> bool:
 
 def app_with_tasks() -> Celery:
     """Return the application, with every module imported that a Celery worker would import."""
-    return _import_tasks(get_app())
+    app = get_app()
+    # Not cached with the tasks, because it does nothing until Django's apps are ready.
+    if not os.environ.get("CELERY_SKIP_CHECKS"):
+        import_views_and_template_tags()
+    return _import_tasks(app)
 
 
 @cache
 def _import_tasks(app: Celery) -> Celery:
-    if not os.environ.get("CELERY_SKIP_CHECKS"):
-        import_views_and_template_tags()
     # Celery would run the system checks, one of which calls this function, and django.setup(),
     # which resets logging and the script prefix of the current request.
     with without_fixup("validate_models"):

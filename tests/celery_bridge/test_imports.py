@@ -153,6 +153,12 @@ class ImportTests(TransactionTestCase):
         self.assertNotIn("hunter2", output)
         self.assertIn("mysite.by_template_tag", self.found_in(output)["receivers"])
 
+    def test_lookup_while_the_apps_load_does_not_hide_the_tasks_of_the_urlconf(self):
+        lookup = "from django_nobroker.celery.app import app_with_tasks\napp = app_with_tasks()"
+        (self.app / "by_admin.py").write_text(lookup)
+        known = "assert 'mysite.by_urlconf.hidden' in app.tasks"
+        self.python("-c", f"import django\ndjango.setup()\n{lookup}\n{known}")
+
     def test_other_processes_know_the_tasks_behind_template_tags(self):
         name = "mysite.by_template_tag.hidden"
         self.python("-c", f"{PUBLISH}\nlook.app.send_task({name!r})")
