@@ -27,6 +27,8 @@ needs_own_sql = skipIf(type(sql.dialect(connection)) is sql.Dialect, "needs the 
 sets_own_isolation = skipUnless(
     connection.vendor == "postgresql", "others set the level before the transaction"
 )
+# On SQLite, a library's thread would otherwise skip its write if the worker is slow with its own.
+waits_for_worker = mock.patch("django_nobroker.sql.sqlite.PROBE_MILLISECONDS", 60_000)
 SHORT_LOCK_WAIT = {
     "postgresql": "SET lock_timeout = 10",
     "mysql": "SET SESSION innodb_lock_wait_timeout = 1",
@@ -318,6 +320,7 @@ class ThreadTests(ProgressCase):
         job.set_progress(0.5)
         return connection.connection is not None
 
+    @waits_for_worker
     def test_connection_that_a_report_opens_on_another_thread_is_closed(self):
         def handler(job):
             self.assertFalse(elsewhere(self.stays_connected, job))
@@ -355,6 +358,7 @@ class ThreadTests(ProgressCase):
 
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
     @mock.patch.object(reporting, "CHECK_EVERY", 0)
+    @waits_for_worker
     def test_reports_and_cancellations_do_not_wait_for_a_renewal(self):
         raised = []
 
@@ -453,6 +457,7 @@ class ThreadTests(ProgressCase):
 class BurstTests(ProgressCase):
     """A library's thread reports twice between two checks, and the handler goes on."""
 
+    @waits_for_worker
     def test_only_the_first_report_is_written_before_a_renewal(self):
         def handler(job):
             elsewhere(report_twice, job)
@@ -529,7 +534,8 @@ class BurstTests(ProgressCase):
                 raise
 
         def report(job):
-            with connection.execute_wrapper(note_timeout):
+            short_wait = project_default(SHORT_LOCK_WAIT[connection.vendor])
+            with short_wait, connection.execute_wrapper(note_timeout):
                 report_twice(job)
 
         @transaction.atomic
@@ -537,8 +543,7 @@ class BurstTests(ProgressCase):
             Queue().extend(job, 3600)
             elsewhere(report, job)
 
-        with project_default(SHORT_LOCK_WAIT[connection.vendor]):
-            self.assertEqual(self.finish(handler).progress_note, "second")
+        self.assertEqual(self.finish(handler).progress_note, "second")
         self.assertEqual(timeouts, [])
 
 
