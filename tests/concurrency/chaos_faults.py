@@ -66,6 +66,7 @@ class SessionFaults:
         self.role.allow(max(1, self.role.connections - self.rng.randrange(8)))
         time.sleep(self.rng.uniform(0.5, REFUSED_FOR))
         self.role.allow(PLENTY)
+        self.test.note("connections are available again")
 
     def refuse(self):
         """Hang up all sessions and refuse new ones, as a server does that restarts."""
@@ -73,6 +74,7 @@ class SessionFaults:
         self.proxy.cut()
         time.sleep(self.rng.uniform(0.5, REFUSED_FOR))
         self.proxy.mend()
+        self.test.note("new sessions are accepted again")
 
 
 class WorkerFaults:
@@ -204,23 +206,28 @@ class WorkerFaults:
 class RowFaults:
     """Transactions that last for a while and lock rows which the workers need."""
 
-    def __init__(self, rng):
+    def __init__(self, test, rng):
+        self.test = test
         self.rng = rng
         self.cancelled = set()
 
     def cause_one(self):
         time.sleep(self.rng.uniform(0.5, 2.0))
         with transaction.atomic():
-            self.rng.choice((self.lock, self.cancel))()
-            time.sleep(self.rng.uniform(0.0, 2.0))
+            ids = self.rng.choice((self.lock, self.cancel))()
+            seconds = self.rng.uniform(0.0, 2.0)
+            self.test.note(f"a transaction holds jobs {ids} for {seconds:.1f} s")
+            time.sleep(seconds)
 
     def lock(self):
-        """Lock running jobs. On SQLite the transaction alone keeps all others from writing."""
+        """Lock running jobs; return their ids. On SQLite the transaction blocks all writers."""
         running = Job.objects.filter(state="leased").order_by("?")
-        list(running.select_for_update(skip_locked=connection.vendor != "sqlite")[:5])
+        locked = running.select_for_update(skip_locked=connection.vendor != "sqlite")[:5]
+        return [job.id for job in locked]
 
     def cancel(self):
-        """Cancel a job that waits or runs."""
-        for job in Job.objects.filter(state__in=["ready", "leased"]).order_by("?")[:1]:
-            if Queue(job.queue).cancel(id=job.id):
-                self.cancelled.add(job.id)
+        """Cancel a job that waits or runs; return a list of its id, if there was one."""
+        jobs = Job.objects.filter(state__in=["ready", "leased"]).order_by("?")[:1]
+        ids = [job.id for job in jobs if Queue(job.queue).cancel(id=job.id)]
+        self.cancelled.update(ids)
+        return ids

@@ -58,7 +58,7 @@ class ChaosTests(ProcessTestCase):
         if connection.vendor != "sqlite":
             kinds.append(SessionFaults(self, random.Random(f"{SEED} sessions")))
         workers = WorkerFaults(self, random.Random(f"{SEED} workers"))
-        rows = RowFaults(random.Random(f"{SEED} rows"))
+        rows = RowFaults(self, random.Random(f"{SEED} rows"))
         holds = TaskHolds(random.Random(f"{SEED} tasks"), *chaos_jobs.TASKS)
         enqueued = self.enqueue_during([*kinds, workers, rows, holds])
         holds.end()
@@ -89,7 +89,8 @@ class ChaosTests(ProcessTestCase):
             for id in sorted(ids)[:3]
         ]
         stories += [f"=== did not end with 0\n{worker.said[-3000:]}" for worker in bad]
-        self.assertFalse(stories, "\n".join(stories))
+        if stories:
+            self.fail("\n".join(stories))
 
     def enqueue_during(self, faults):
         """Enqueue jobs while there are faults, each kind in a thread; return the jobs' ids."""
