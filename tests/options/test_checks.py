@@ -8,8 +8,8 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import sql
 from django_nobroker.sql import checks
+from tests.support.dialects import IS_PLAIN
 
 
 def setUpModule():
@@ -119,7 +119,7 @@ class DatabaseTests(TestCase):
         self.assertIn(str(found[0] + 1), error.hint)
 
 
-@skipIf(type(sql.dialect(connection)) is sql.Dialect, "the plain path knows no server")
+@skipIf(IS_PLAIN, "the plain path knows no server")
 class ServerTests(TransactionTestCase):
     def warnings(self):
         return {message.id for message in checks.check_databases(databases=["default"])}

@@ -10,7 +10,7 @@ from django.db.models.sql.compiler import SQLCompiler
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import reverse
 
-from django_nobroker import Batch, Limit, Queue, sql, transitions
+from django_nobroker import Batch, Limit, Queue, transitions
 from django_nobroker.clock import Ahead, Now
 from django_nobroker.management.verbs.health import lines
 from django_nobroker.models import (
@@ -30,6 +30,7 @@ from tests.gates.base import admit, elapse
 from tests.support.admin.queues import text
 from tests.support.admin.users import staff
 from tests.support.commands import nobroker
+from tests.support.dialects import IS_PLAIN
 from tests.support.reports import scrape
 from tests.support.rows import HOUR, alter, expire, insert
 from tests.support.work import Quiet, work
@@ -241,7 +242,7 @@ class ExpiredLeaseTests(HealthCase):
 
 
 @skipUnless(connection.vendor == "sqlite", "Only SQLite has a single write lock.")
-@skipIf(type(sql.dialect(connection)) is sql.Dialect, "The ORM cannot probe the lock.")
+@skipIf(IS_PLAIN, "The ORM cannot probe the lock.")
 class WriteLockTests(TransactionTestCase):
     def setUp(self):
         Queue().enqueue_many(range(2))

@@ -15,12 +15,12 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.test import SimpleTestCase, TransactionTestCase, tag
 
-from django_nobroker import sql
 from django_nobroker.models import Job
 from django_nobroker.sql import migrating
 from django_nobroker.sql.migrating import RepeatableMigration
 from django_nobroker.sql.session_values import asked
 from django_nobroker.tasks import SUPPORTED
+from tests.support.dialects import IS_PLAIN
 
 WRITE = re.compile(r"\s*(CREATE|ALTER|DROP|RENAME|INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
@@ -303,7 +303,7 @@ class Migration(migrations.Migration):
 """
 
 
-@skipIf(type(sql.dialect(connection)) is sql.Dialect, "the ORM writes every column")
+@skipIf(IS_PLAIN, "the ORM writes every column")
 class DataMigrationTests(TransactionTestCase):
     """A project's migration, here of the app `tests`, enqueues a job."""
 

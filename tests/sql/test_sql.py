@@ -18,9 +18,8 @@ from django_nobroker.sql import mysql
 from django_nobroker.sql.base import Dialect
 from django_nobroker.transitions import moves, settle
 from django_nobroker.values.failures import Failure
+from tests.support.dialects import IS_PLAIN
 from tests.support.rows import alter
-
-IS_PLAIN = type(sql.dialect(connection)) is Dialect
 
 
 class PacketTests(SimpleTestCase):

@@ -19,10 +19,11 @@ from django_nobroker.tasks.framework import task_finished
 from django_nobroker.testing import run_due
 from django_nobroker.worker import maintenance, renewal
 from tests.support.alerts import ADMIN, MAILERS
+from tests.support.dialects import IS_PLAIN
 from tests.support.hooks import NAMES, heard
 from tests.support.processes import finish, spawn
 from tests.support.rows import HOUR, expire, seen_expired
-from tests.support.timeouts import IS_PLAIN, WHY
+from tests.support.timeouts import WHY
 from tests.support.work import DEADLINE, eventually, run, worker
 from tests.worker import conformance_jobs as jobs
 

@@ -18,8 +18,8 @@ from django_nobroker import Job, Queue, Snooze, policy
 from django_nobroker.exceptions import JobTimeout
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.runtime import system
+from tests.support.dialects import IS_PLAIN
 from tests.support.timeouts import (
-    IS_PLAIN,
     WHY,
     query_in_a_loop,
     short_grace,

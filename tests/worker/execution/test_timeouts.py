@@ -18,8 +18,9 @@ from django_nobroker.worker.claimed import ClaimedJob, Fault, Phase
 from django_nobroker.worker.claimed_jobs import ClaimedJobs
 from django_nobroker.worker.execution import timeouts
 from django_nobroker.worker.execution.handlers import Handler
+from tests.support.dialects import IS_PLAIN
 from tests.support.rows import HOUR
-from tests.support.timeouts import IS_PLAIN, LIMIT, WHY, wait_for_the_database
+from tests.support.timeouts import LIMIT, WHY, wait_for_the_database
 from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, states, work, worker
 from tests.support.workbench import attempt
 from tests.worker.limits import reach_limit
