@@ -83,6 +83,9 @@ def parse():
     parser.add_argument(
         "--tag", action="append", default=[], help="only tests with one of these tags"
     )
+    parser.add_argument(
+        "--exclude-tag", action="append", default=[], help="leave out tests with this tag"
+    )
     parser.add_argument("--database", choices=(*DATABASES, "all"), default="sqlite")
     parser.add_argument(
         "--driver", choices=("psycopg2",), help="with --database postgresql: not psycopg 3"
@@ -201,7 +204,9 @@ def default_labels(options):
 
 def excluded(options):
     """Return the tags of the tests to leave out."""
-    tags = ["alone"] if options.quick else []
+    tags = list(options.exclude_tag)
+    if options.quick:
+        tags.append("alone")
     # Whoever names a test wants it to run, unless the names only narrow --all.
     is_other = options.database != "sqlite" or options.sql
     if is_other and (options.all or not options.labels):
@@ -264,6 +269,7 @@ def run_leg(options, database, sql):
     command += ["--browser"] if options.browser else []
     command += [word for pattern in options.patterns or () for word in ("-k", pattern)]
     command += [f"--tag={tag}" for tag in options.tag]
+    command += [f"--exclude-tag={tag}" for tag in options.exclude_tag]
     line = ""
     with subprocess.Popen([*command, *options.labels], stdout=subprocess.PIPE, text=True) as leg:
         for line in leg.stdout:

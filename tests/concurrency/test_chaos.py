@@ -30,7 +30,7 @@ if SUPPORTED:
     from .chaos_account import Account, Kill
     from .chaos_faults import RowFaults, SessionFaults, WorkerFaults
 
-TAGS = ["faults"]
+TAGS = ["chaos"]
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", 20))
 SEED = os.environ.get("CHAOS_SEED", "1")

@@ -18,6 +18,7 @@ from itertools import count, groupby, pairwise
 from types import SimpleNamespace
 
 from django.contrib.auth.models import User
+from django.test import tag
 
 from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Unique, transitions
 from django_nobroker.models import UNFINISHED, Ticket
@@ -64,6 +65,7 @@ class UniqueTests(ProcessTestCase):
         self.assertEqual(self.marks("seen")[-1], User.objects.get().last_name)
 
 
+@tag("chaos")
 class ChaosTests(ProcessTestCase):
     nobroker = QUICK | {"VISIBILITY_TIMEOUT": 3.0}
 
