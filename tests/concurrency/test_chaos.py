@@ -14,13 +14,14 @@ import random
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from unittest import skipIf, skipUnless
+from unittest import skipUnless
 
 from django.contrib.auth.models import User
 from django.db import connection, connections
 
 from django_nobroker import Job
 from django_nobroker.tasks import SUPPORTED
+from tests.support.dialects import needs_own_sql
 
 from .held_tasks import TaskHolds
 from .stage import ProcessTestCase, other_sessions
@@ -39,7 +40,7 @@ SEED = os.environ.get("CHAOS_SEED", "1")
 LIMIT = 120.0
 
 
-@skipIf(os.environ.get("NOBROKER_TEST_SQL") == "base", "runs with each database's own SQL")
+@needs_own_sql
 @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
 class ChaosTests(ProcessTestCase):
     def setUp(self):

@@ -8,6 +8,7 @@ from django.db import connection
 
 from django_nobroker import sql
 from django_nobroker.models import Attempt, Job
+from tests.support.dialects import IS_PLAIN
 
 # Seconds over which the jobs were enqueued. Done ones are kept for a day: a few are older.
 SPAN = 88_000
@@ -114,7 +115,7 @@ class OnTables:
 
     @classmethod
     def setUpClass(cls):
-        if type(sql.dialect(connection)) is sql.Dialect:
+        if IS_PLAIN:
             raise SkipTest("the plain ORM path goes row by row")
         # Before the transaction that a TestCase puts around it all: these are to be committed.
         if not OnTables.are_fresh:

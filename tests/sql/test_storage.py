@@ -3,7 +3,7 @@
 import secrets
 import threading
 from pathlib import Path
-from unittest import mock, skipUnless
+from unittest import mock, skipIf, skipUnless
 
 from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
@@ -17,6 +17,7 @@ from django_nobroker.models import Attempt, Step
 from django_nobroker.sql import mysql, reclaiming, reindexing, shared
 from django_nobroker.sql.migrating import RepeatableMigration
 from tests.support import DEADLINE
+from tests.support.dialects import IS_PLAIN
 from tests.support.elsewhere import Elsewhere
 from tests.support.statements import execute
 from tests.support.work import eventually, work
@@ -48,7 +49,7 @@ class SizeTests(TransactionTestCase):
             self.test_compact_reports_current_sizes()
 
 
-@skipUnless(type(sql.dialect(connection)) is not sql.Dialect, "the plain ORM reclaims nothing")
+@skipIf(IS_PLAIN, "the plain ORM reclaims nothing")
 class ReclaimTests(TransactionTestCase):
     def setUp(self):
         """Store 3 MB in the attempts of a done job, and as much in its steps."""

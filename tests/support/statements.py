@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from django.db import connection
 from django.db.backends.signals import connection_created
 
-from django_nobroker import sql
+from tests.support.dialects import IS_PLAIN
 
 
 def execute(statement, params=None):
@@ -99,7 +99,7 @@ class Fast:
 
     def setUp(self):
         super().setUp()
-        if type(sql.dialect(connection)) is sql.Dialect:
+        if IS_PLAIN:
             self.skipTest("the plain ORM path goes row by row")
 
     def assert_at_most(self, most, counter):

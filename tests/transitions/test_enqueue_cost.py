@@ -8,9 +8,10 @@ from django.test import TransactionTestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_nobroker import Job, Queue, policy, sql, task
+from django_nobroker import Job, Queue, policy, task
 from django_nobroker.backend import NobrokerBackend
 from django_nobroker.tasks.framework import InvalidTask
+from tests.support.dialects import IS_PLAIN
 
 BACKEND = "django_nobroker.backend.NobrokerBackend"
 
@@ -38,7 +39,7 @@ def statements(function):
 @override_settings(NOBROKER={"NOTIFY": False})
 class StatementTests(TransactionTestCase):
     def setUp(self):
-        if type(sql.dialect(connection)) is sql.Dialect:
+        if IS_PLAIN:
             self.skipTest("The plain ORM path inserts one row at a time.")
         # MySQL has no RETURNING. It takes a query for the times, and one for the step between ids.
         self.select = [] if connection.features.can_return_columns_from_insert else ["SELECT"]
