@@ -9,7 +9,7 @@ from itertools import accumulate
 JOB_TAGS = {
     "locks": "depends on the SQL or the locks of PostgreSQL and MariaDB",
     "faults": "starts workers, whose behavior under faults depends on the server",
-    "chaos": "fails if a busy machine stalls a worker, so it runs in no other job",
+    "chaos": "fails if a busy machine stalls a worker, so it runs only in the chaos jobs",
     "pages": "sends the queries of the admin, the commands or the Celery bridge",
     "writes": "changes jobs, and so must also pass with the plain ORM",
     "load": "starts competing workers, and must also pass with the plain ORM",
