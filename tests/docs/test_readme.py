@@ -50,7 +50,8 @@ class FiguresTests(SimpleTestCase):
             for queue in ("django-nobroker", "Celery", "procrastinate")
         )
         self.assertIn(
-            f"{ours} tasks a second, compared with {celery} for Celery and {procrastinate} for",
+            f"{ours} tasks a second, compared with {celery} for Celery's prefork pool on Redis "
+            f"and {procrastinate} for",
             " ".join(page("README.md").prose.split()),
         )
 
