@@ -335,9 +335,9 @@ class KeyTests(Quiet, TestCase):
             self.assertEqual(pickle.loads(pickle.dumps(chosen)), chosen)
 
     @skipUnless(VERSION >= (6, 1), "Django 6.0 refuses them itself")
-    def test_policy_option_on_djangos_task_is_refused_with_advice(self):
-        with self.assertRaisesRegex(TypeError, r"max_attempts\. Put @policy\(max_attempts=...\)"):
-            samples.task(max_attempts=3)(samples.send)
+    def test_unknown_option_on_djangos_task_is_refused_with_advice(self):
+        with self.assertRaisesMessage(TypeError, "max_retries. Use max_attempts=..."):
+            samples.task(max_retries=3)(samples.send)
         with self.assertRaisesRegex(TypeError, "does not accept colour. Valid options are"):
             samples.task(colour="red")(samples.send)
 
