@@ -141,6 +141,7 @@ class FailureLogTests(TestCase):
 
     def test_payload_that_cannot_be_read_again_hides_only_the_message(self):
         def handler(job):
+            job.unload_payload()
             job.refresh_from_db = mock.Mock(side_effect=OperationalError)
             raise OSError(SECRET)
 

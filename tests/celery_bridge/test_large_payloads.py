@@ -1,0 +1,66 @@
+"""Searching a large payload for secrets must not delay the outcomes of other jobs."""
+
+import threading
+from unittest import mock
+
+from django.test import TransactionTestCase, tag
+
+from django_nobroker import Job, Queue, Reject
+from django_nobroker.models import Attempt
+from django_nobroker.output.texts import LONG
+from django_nobroker.values.redaction import Redactor
+from tests.support.work import Quiet, work
+
+from .base import BridgeMixin
+
+LARGE = "x " * (LONG // 10)
+HUGE = "x " * (LONG // 2)
+
+
+@tag("any-database")
+class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.runners = set()
+        self.readers = set()
+        learn = Redactor.learn
+
+        def record_reader(redactor, text, *args):
+            if len(text) > len(LARGE):
+                self.readers.add(threading.current_thread().name)
+            return learn(redactor, text, *args)
+
+        self.enterContext(mock.patch.object(Redactor, "learn", record_reader))
+
+    def raise_error(self, error):
+        self.runners.add(threading.current_thread().name)
+        raise error
+
+    def test_celery_retry_is_masked_on_the_thread_of_its_job(self):
+        @self.app.task(name="index", autoretry_for=(OSError,), shared=False)
+        def index(text):
+            self.raise_error(OSError("503"))
+
+        index.delay(LARGE)
+        index.delay(HUGE)
+        work(queues=["*"])
+        self.assertEqual(self.readers, self.runners)
+        messages = Attempt.objects.values_list("message", flat=True)
+        self.assertCountEqual(messages, ["OSError: 503", "OSError"])
+
+    def test_celery_failure_is_masked_on_the_thread_of_its_job(self):
+        @self.app.task(name="index", shared=False)
+        def index(text):
+            self.raise_error(OSError("503"))
+
+        index.delay(HUGE)
+        work(queues=["*"])
+        self.assertEqual(self.readers, self.runners)
+        self.assertEqual(Job.objects.get().state, "dead")
+
+    def test_failure_of_a_handler_is_masked_on_the_thread_of_its_job(self):
+        for error, attempts in ((OSError("503"), 2), (OSError("503"), 1), (Reject("no"), 2)):
+            with self.subTest(error=error, attempts=attempts):
+                Queue(max_attempts=attempts).enqueue_many([LARGE, HUGE])
+                work(lambda job, error=error: self.raise_error(error))
+                self.assertEqual(self.readers, self.runners)
