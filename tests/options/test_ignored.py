@@ -2,6 +2,7 @@
 
 import warnings
 from contextlib import contextmanager
+from datetime import timedelta
 
 from django.core.checks import run_checks
 from django.db.models import Case, F, Q, Value, When
@@ -110,7 +111,7 @@ class WarningTests(TestCase):
 
 class CheckTests(SimpleTestCase):
     def said(self, **settings):
-        ids = ("nobroker.W012", "nobroker.W013", "nobroker.W022")
+        ids = ("nobroker.W012", "nobroker.W013", "nobroker.W014", "nobroker.W022")
         with self.settings(**settings):
             return [str(message) for message in run_checks() if message.id in ids]
 
@@ -119,6 +120,16 @@ class CheckTests(SimpleTestCase):
         project, queue = self.said(NOBROKER={**cut, "QUEUES": {"a": {}, "b": cut}})
         self.assertIn("NOBROKER['BACKOFF'] has a base of 600", project)
         self.assertIn("['b']['BACKOFF']", queue)
+
+    def test_keep_dead_that_looks_like_days_is_reported_where_it_is_set(self):
+        queues = {"a": {}, "b": {"KEEP_DEAD": 365}}
+        project, queue = self.said(NOBROKER={"KEEP_DEAD": 90, "QUEUES": queues})
+        self.assertIn("timedelta(days=90)", project)
+        self.assertIn("['b']['KEEP_DEAD'] deletes dead letters after 365 seconds", queue)
+
+    def test_deliberate_keep_dead_is_not_reported(self):
+        for value in (None, 0, 3600, timedelta(seconds=90)):
+            self.assertEqual(self.said(NOBROKER={"KEEP_DEAD": value}), [])
 
     def test_task_option_on_a_handler_is_reported(self):
         for name, text in (("three_times", "Set MAX_ATTEMPTS"), ("forwarded", "forward_to")):
