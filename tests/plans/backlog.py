@@ -14,7 +14,7 @@ from django_nobroker.transitions import pause_task, resume_task, throttle_task
 from django_nobroker.transitions.gates import controls
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.values.chunks import chunked
-from django_nobroker.worker.claiming import leases
+from django_nobroker.worker.claiming import look_ahead
 from django_nobroker.worker.execution.pipeline import run_attempt
 from tests.support.workbench import Bench
 
@@ -123,7 +123,7 @@ class Backlog:
         pause_task(ALIAS, echo)
         throttle_task(ALIAS, echo, 2)
 
-    @mock.patch.object(leases, "LOOK_AHEAD_WINDOW", SIZE // 30)
+    @mock.patch.object(look_ahead, "WINDOW", SIZE // 30)
     def hold(self):
         # The jobs in the second queue also have a limit of their own.
         for queue in ("held", "key"):
