@@ -2,8 +2,10 @@
 
 import time
 from datetime import timedelta
+from unittest import mock
 
-from django.test import TestCase
+from django.db import Error, IntegrityError, OperationalError, connection
+from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import BackoffPolicy, Queue, conf, transitions
 from django_nobroker.clock import Ahead
@@ -275,3 +277,22 @@ class PruneTests(TestCase):
             self.prune(conf.QueueOptions(keep_dead=3600))
         with self.assertNumQueries(0):
             self.prune(conf.QueueOptions(keep_done=None))
+
+
+class LostConnectionTests(TransactionTestCase):
+    def lose_connection(self, *args):
+        if self.earlier_errors:
+            raise self.earlier_errors.pop()
+        connection.connection.close()
+        raise OperationalError("server closed the connection unexpectedly")
+
+    def test_row_is_not_blamed_and_is_recovered_later(self):
+        expire(*leased())
+        for self.earlier_errors in ([], [IntegrityError()]):
+            with (
+                mock.patch.object(sweep.settle, "apply", self.lose_connection),
+                self.assertNoLogs("django_nobroker"),
+                self.assertRaises(Error),
+            ):
+                reap()
+        self.assertEqual(reap(), 1)

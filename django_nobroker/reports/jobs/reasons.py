@@ -182,8 +182,8 @@ MESSAGES = {
     ),
     WaitReason.UNKNOWN_TASK: _(
         "Since %(when)s, workers have been unable to import %(task)s, or to call it with this "
-        "job’s arguments. Deploy code that can run it. The job becomes a dead letter if this "
-        "lasts longer than %(grace)s."
+        "job’s arguments. If the code is new, restart the workers. Otherwise, deploy code that "
+        "can run it. The job becomes a dead letter if this lasts longer than %(grace)s."
     ),
     WaitReason.DELAYED: _("Scheduled for %(when)s."),
     WaitReason.MESSAGE: _("Waiting for the message “%(name)s”, with no timeout."),

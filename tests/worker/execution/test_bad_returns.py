@@ -2,8 +2,37 @@
 
 from django.test import TestCase
 
-from django_nobroker import Queue
+from django_nobroker import Job, Queue, task
 from tests.support.work import Quiet, fresh, states, work
+
+
+@task
+def yields():
+    yield
+
+
+@task
+async def yields_async():
+    yield
+
+
+@task
+def returns_generator():
+    return (number for number in range(3))
+
+
+class TaskTests(Quiet, TestCase):
+    def error_of(self, task):
+        result = task.enqueue()
+        work()
+        return Job.objects.get(pk=result.id, state="dead").last_error
+
+    def test_task_with_yield_is_told_that_its_body_did_not_run(self):
+        for generator in (yields, yields_async):
+            self.assertIn("body didn't run. Remove `yield`", self.error_of(generator))
+
+    def test_task_that_returns_a_generator_is_told_about_its_return_value(self):
+        self.assertNotIn("didn't run", self.error_of(returns_generator))
 
 
 class ReturnTests(Quiet, TestCase):
