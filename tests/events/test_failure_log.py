@@ -139,9 +139,9 @@ class FailureLogTests(TestCase):
         self.assertIs(logs.records[0].exc_info[1], error)
         self.assertFalse(jobs[0].holds("payload_text"))
 
+    @mock.patch("django_nobroker.worker.execution.pipeline._find_secrets", mock.Mock())
     def test_payload_that_cannot_be_read_again_hides_only_the_message(self):
         def handler(job):
-            job.unload_payload()
             job.refresh_from_db = mock.Mock(side_effect=OperationalError)
             raise OSError(SECRET)
 
