@@ -141,6 +141,14 @@ def atomic_task(context, **how):
 TASKS = (plain_task, single_task, coroutine_task, atomic_task)
 
 
+def enqueue_long():
+    """Enqueue jobs that lose their leases unless these are renewed; return their ids."""
+    # Other workers take two or three seconds to recover a lease that has expired.
+    takes = 2 * NOBROKER["VISIBILITY_TIMEOUT"]
+    queues = ("plain", "plain", "plain", "coroutine")
+    return [Queue(queue).enqueue({"takes": takes}, priority=10).id for queue in queues]
+
+
 def enqueue_some(rng):
     """Enqueue one job, or a burst of them; return their ids."""
     with transaction.atomic():

@@ -63,6 +63,8 @@ class ChaosTests(ProcessTestCase):
         holds = TaskHolds(random.Random(f"{SEED} tasks"), *chaos_jobs.TASKS)
         enqueued = self.enqueue_during([*kinds, workers, rows, holds])
         holds.end()
+        # Outages put off the recovery of leases, and a kill excuses their loss. Neither hits these.
+        enqueued.update(chaos_jobs.enqueue_long())
         self.wait_until_nothing_is_left()
         memory = workers.most_memory()
         codes, bad = workers.end_all()
@@ -97,7 +99,7 @@ class ChaosTests(ProcessTestCase):
         """Enqueue jobs while there are faults, each kind in a thread; return the jobs' ids."""
         until = time.monotonic() + SECONDS
         rng = random.Random(f"{SEED} jobs")
-        enqueued = set()
+        enqueued = set(chaos_jobs.enqueue_long())
         with ThreadPoolExecutor() as pool:
             threads = [pool.submit(self.cause, kind, until) for kind in faults]
             while time.monotonic() < until:
