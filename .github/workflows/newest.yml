@@ -11,12 +11,19 @@ permissions:
 
 jobs:
   newest:
+    name: ${{ matrix.job }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [newest, newest-backport]
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
       - uses: astral-sh/setup-uv@v6
-      - run: uvx --with tox-uv tox -e newest
+      - run: uvx --with tox-uv tox -e "$JOB"
+        env:
+          JOB: ${{ matrix.job }}

@@ -1,6 +1,7 @@
 """Drives gates by hand, without a worker."""
 
 import os
+import secrets
 from datetime import timedelta
 from unittest import mock
 
@@ -15,8 +16,13 @@ from django_nobroker.values.queue_filter import QueueFilter
 from tests.support.work import DEADLINE
 
 HOUR = 3600
-# The number of random histories.
-SEEDS = int(os.environ.get("GATES_SEEDS", 3))
+
+
+def seeds():
+    """Return GATES_SEEDS seeds, starting at GATES_FIRST_SEED, which is a number or "fresh"."""
+    wanted = os.environ.get("GATES_FIRST_SEED", "0")
+    first = secrets.randbelow(10**9) if wanted == "fresh" else int(wanted)
+    return range(first, first + int(os.environ.get("GATES_SEEDS", 3)))
 
 
 def admit(*free):

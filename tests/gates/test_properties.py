@@ -14,7 +14,7 @@ from django_nobroker import Job, Limit, Queue, QueueError, Rate, Unique, transit
 from django_nobroker.models import KeyControl, QueueControl, Ticket
 from tests.support.work import Quiet
 
-from .base import HOUR, SEEDS, admit, elapse
+from .base import HOUR, admit, elapse, seeds
 
 QUEUES = ("first", "second")
 # Delays and the windows of rates last one tick, and expiries one or two.
@@ -31,7 +31,7 @@ def options_for(gates):
 
 class HistoryTestCase(Quiet, TestCase):
     def for_each_seed(self, history):
-        for seed in range(SEEDS):
+        for seed in seeds():
             with self.subTest(seed=seed):
                 for model in (Job, Ticket, KeyControl, QueueControl):
                     model.objects.all().delete()

@@ -10,7 +10,7 @@ from django.test import TestCase, tag
 from django_nobroker import Job, Limit, Queue, Rate, Unique
 from django_nobroker.models import KeyControl, Ticket, WorkerProcess
 
-from .base import SEEDS, admit, rows
+from .base import admit, rows, seeds
 from .simulation import TICK, SimulationMixin
 
 KEYS = {"one": Limit(1, "one"), "two": Limit(2, "two"), "rate": Rate(2, 2 * TICK, "rate")}
@@ -165,7 +165,7 @@ class PropertyTests(SimulationMixin, TestCase):
 
     @tag("exhaustive")
     def test_no_starvation(self):
-        for seed in range(SEEDS):
+        for seed in seeds():
             with self.subTest(seed=seed):
                 for model in (Job, Ticket, KeyControl, WorkerProcess):
                     model.objects.all().delete()
