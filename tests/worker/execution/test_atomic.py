@@ -77,24 +77,6 @@ class AtomicMixin(Quiet):
         self.assertEqual((states(job), groups()), (["ready"], set()))
         self.assertIn("its own atomic() block", fresh(job).last_error)
 
-    def test_handler_that_ends_the_transaction_fails_the_attempt(self):
-        """Ended by the handler, or by the database while the handler took no notice."""
-        if connection.vendor == "sqlite":
-            statement = "ROLLBACK"
-        else:
-            statement = "COMMIT" if isinstance(self, TransactionTestCase) else None
-
-        @policy(atomic=True)
-        def handler(job):
-            with connection.cursor() as cursor:
-                cursor.execute(statement)
-
-        if isinstance(self, TestCase) or statement is None:
-            self.skipTest("would end the test's own transaction")
-        job = Queue().enqueue(1)
-        stats = work(handler, max_jobs=1)
-        self.assertEqual((stats.succeeded, states(job)), (0, ["ready"]))
-
     def test_handler_that_settles_its_own_job_is_rolled_back(self):
         @policy(atomic=True)
         def handler(job):
@@ -165,6 +147,19 @@ class InlineTests(AtomicMixin, TestCase):
 
 
 class ThreadedTests(AtomicMixin, TransactionTestCase):
+    def test_handler_that_ends_the_transaction_fails_the_attempt(self):
+        """Ended by the handler, or by the database while the handler took no notice."""
+        statement = "ROLLBACK" if connection.vendor == "sqlite" else "COMMIT"
+
+        @policy(atomic=True)
+        def handler(job):
+            with connection.cursor() as cursor:
+                cursor.execute(statement)
+
+        job = Queue().enqueue(1)
+        stats = work(handler, max_jobs=1)
+        self.assertEqual((stats.succeeded, states(job)), (0, ["ready"]))
+
     def test_hooks_run_after_the_commit_and_may_fail(self):
         seen = []
 
