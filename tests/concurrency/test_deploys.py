@@ -55,9 +55,11 @@ class ToolTests(ProcessTestCase):
             self.skipTest("coverage is not installed")
         data = self.scene / "coverage"
         samples_py = "*/tests/task_samples.py"
-        self.run_with(
-            "-m", "coverage", "run", "--data-file", data, "--include", samples_py, "--branch"
-        )  # fmt: skip
+        # The settings in pyproject.toml would measure only the package.
+        empty = self.scene / "coveragerc"
+        empty.touch()
+        options = ("--rcfile", empty, "--data-file", data, "--include", samples_py, "--branch")
+        self.run_with("-m", "coverage", "run", *options)
         seen = coverage.CoverageData(str(data))
         seen.read()
         [path] = seen.measured_files()
