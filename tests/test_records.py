@@ -108,15 +108,16 @@ class RecordingTests(SimpleTestCase):
 
     def test_skipped_and_unselected_tests_are_recorded_as_not_run(self):
         expected = {
-            "test_samples.Samples.test_left_out": set(),
-            "test_samples.Samples.test_skips": {"has no server"},
-            "test_samples.SkippedClass.test_never_starts": set(),
+            "test_samples.Samples.test_left_out",
+            "test_samples.Samples.test_skips",
+            "test_samples.SkippedClass.test_never_starts",
         }
         for option in ("--parallel=1", "--parallel=2"):
             with self.subTest(option):
                 output, missing = self.run_tests(SAMPLES, option, "--exclude-tag=chaos", code=1)
                 self.assertIn("1 passed, 1 failed", output)
-                self.assertEqual(missing, expected)
+                self.assertEqual(set(missing), expected)
+                self.assertEqual(missing["test_samples.Samples.test_skips"], {"has no server"})
 
     def test_one_subtest_that_passes_counts_as_a_run(self):
         _, missing = self.run_tests(SUBTESTS, "--parallel=1", code=0)
