@@ -8,7 +8,7 @@ from unittest import skipUnless
 from django.apps import apps
 from django.core.management import call_command
 from django.db import connection
-from django.test import SimpleTestCase, TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase, tag
 
 import django_nobroker
 from django_nobroker import Queue
@@ -58,10 +58,12 @@ class NamesTests(SimpleTestCase):
         subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
 
     @skipUnless(SUPPORTED, "needs a tasks framework")
+    @tag("exhaustive")
     def test_task_can_be_defined_before_django_is_set_up(self):
         finish(spawn("-c", EARLY_TASK))
 
     @skipUnless(SUPPORTED, "needs a tasks framework")
+    @tag("exhaustive")
     def test_task_can_be_defined_early_with_the_immediate_backend(self):
         backend = {"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend", "QUEUES": []}}
         change = f"from tests import settings; settings.TASKS = {backend}"
@@ -74,6 +76,7 @@ class NamesTests(SimpleTestCase):
 
 
 class MigrationTests(TransactionTestCase):
+    @tag("exhaustive")
     def test_migrations_can_be_reversed_and_reapplied(self):
         Queue().enqueue({})
         self.addCleanup(call_command, "migrate", "nobroker", verbosity=0)

@@ -10,7 +10,6 @@ from django_nobroker.tasks import SUPPORTED
 from tests.support.processes import ROOT, alone, finish, spawn
 
 
-@tag("smoke")
 @alone
 @tag("any-database")
 class ProjectTests(SimpleTestCase):
@@ -23,6 +22,7 @@ class ProjectTests(SimpleTestCase):
         self.run_project("cachalot")
 
     @skipUnless(find_spec("cacheops"), "needs django-cacheops")
+    @tag("smoke")
     def test_cacheops_caches_none_of_our_tables(self):
         self.run_project("cacheops")
 

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.db.models import Count
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Limit, QueueError, Rate, Unique, send, transitions
 from django_nobroker.conf import QueueOptions
@@ -99,6 +99,7 @@ class DependantTests(WorkflowMixin, TestCase):
         self.assertEqual(rows(self.report, mail).retry(), 0)
 
     @mock.patch("django_nobroker.transitions.gates.changes.MAX_MEMBERS", 2)
+    @tag("exhaustive")
     def test_dependants_that_are_retried_with_their_parent_wait_for_it(self):
         for option in ("after", "after_ended"):
             with self.subTest(option):
@@ -148,6 +149,7 @@ class RerunTests(WorkflowMixin, TestCase):
                     [job] = self.queue.lease(10)
                     self.queue.ack(job)
 
+    @tag("exhaustive")
     def test_job_keeps_the_gates_that_it_was_enqueued_with(self):
         for gates in ({"limit": Limit(1, key="a")}, {"rate": Rate(1, per=60)}, {"ordered": "b"}):
             for enqueue in (

@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
 from django_nobroker.clock import Ahead
@@ -34,6 +34,7 @@ class DrainMixin(GatesMixin):
 
 
 class OrderTests(DrainMixin, TestCase):
+    @tag("exhaustive")
     def test_urgent_job_takes_the_slot_of_a_job_that_waits_for_a_worker(self):
         for gates in (
             {"limit": Limit(1)},
@@ -99,6 +100,7 @@ class OrderTests(DrainMixin, TestCase):
                 self.assertIn("b", self.drain(4))
                 self.queue.purge()
 
+    @tag("exhaustive")
     def test_small_customer_overtakes_a_backlog_whose_jobs_each_have_a_key(self):
         own, shared = Rate(5, per=60, key="user:{payload}"), Rate(1, per=60, key="erp")
         for gates in (

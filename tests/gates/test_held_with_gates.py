@@ -121,6 +121,7 @@ class HeldWithGatesTests(Quiet, GatesMixin, TestCase):
                 clear()
                 self.check(*gates, history)
 
+    @tag("exhaustive")
     def test_new_jobs_keep_their_order_and_leave_their_keys_to_others(self):
         self.check_each(["new"])
 
@@ -133,6 +134,7 @@ class HeldWithGatesTests(Quiet, GatesMixin, TestCase):
     def test_more_jobs_than_one_claim_holds(self):
         self.check_each(["new", "retrying"])
 
+    @tag("exhaustive")
     def test_paused_retries_spend_no_slot_of_a_rate(self):
         self.check(*GATES["rate"], "retrying")
 

@@ -132,6 +132,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.add_worker("small")
         self.starts("small", 5, ticks=8)
 
+    @tag("exhaustive")
     def test_queue_behind_the_backlog_of_an_earlier_one_holds_no_key_until_it_ends(self):
         enqueue("high", count=4, seconds=LONG)
         holder = enqueue("low", ["one"], priority=1)

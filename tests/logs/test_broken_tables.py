@@ -127,6 +127,7 @@ class DutyTests(Quiet, TransactionTestCase):
         Schedule.objects.all().delete()
         return job
 
+    @tag("exhaustive")
     def test_table_is_read_only_or_fails(self):
         for fault, table in product((read_only, failing), TABLES):
             with self.subTest(fault.__name__, table=table):

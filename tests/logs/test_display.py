@@ -53,12 +53,14 @@ class LayoutTests(DisplayCase):
         self.assertEqual(html.count("<span>run-"), 3)
         self.assertRegex(text, r"Log of attempt 1\n.*:\d\d  WARNING  run-1-0\n\nAttempt 1 failed")
 
+    @tag("exhaustive")
     def test_older_logs_are_on_the_page_of_their_attempts(self):
         job = ran(lambda job: logger.info("run-%s.", job.attempts) or 1 / 0, max_attempts=12)
         newer, older = self.html(job), self.html(job, "?before=5")
         self.assertEqual(("run-1." in newer, "run-11." in newer), (False, True))
         self.assertEqual(("run-1." in older, "run-11." in older), (True, False))
 
+    @tag("exhaustive")
     def test_missing_runs_are_mentioned(self):
         for runs in (5, 6):
             job = ran(lambda job: logger.info("a") or 1 / 0, max_attempts=runs)

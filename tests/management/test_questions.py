@@ -5,6 +5,8 @@ import pkgutil
 from importlib import import_module
 from unittest import mock
 
+from django.test import tag
+
 from django_nobroker import Batch, Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.management import base, verbs
@@ -47,6 +49,7 @@ class QuestionTests(VerbCase):
                 asking.add(name)
         self.assertEqual(asking, {command.split()[0] for command in COMMANDS})
 
+    @tag("exhaustive")
     def test_jobs_that_match_only_after_the_question_are_left_alone(self):
         Format.objects.create(key="env:production")
         for command, state in COMMANDS.items():

@@ -11,7 +11,7 @@ import urllib3
 from botocore.exceptions import ClientError
 from django.contrib.auth.models import User
 from django.db import DatabaseError, connection, transaction
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import QueueError, transitions
 from django_nobroker.models import Job
@@ -239,6 +239,7 @@ class ReadingTests(TestCase):
                         dead(payload_text=payload, last_error=f"{secret} was refused")
                     self.assertEqual(counts(), {"●●●●●● was refused": 3})
 
+    @tag("exhaustive")
     def test_sample_covers_small_groups_and_all_parts_of_large_ones(self):
         died_of(*["old"] * 100, *["new"] * 100)
         died_of("rare", "rare", queue="sync")

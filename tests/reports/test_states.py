@@ -1,6 +1,7 @@
 """The states that people see are the same in the admin and in the terminal."""
 
 from django.contrib.auth.models import User
+from django.test import tag
 from django.urls import reverse
 
 from django_nobroker.models import Job
@@ -17,6 +18,7 @@ class StateTests(VerbCase):
         self.ids = one_of_each()
         self.client.force_login(User.objects.create_superuser("root"))
 
+    @tag("exhaustive")
     def test_every_status_has_the_same_label_in_admin_and_commands(self):
         for (status, pk), name in zip(self.ids.items(), STATUS_FILTERS, strict=True):
             with self.subTest(status):
@@ -29,6 +31,7 @@ class StateTests(VerbCase):
                     self.assertContains(page, f'nobroker-is-{status}">{status.title()}<')
                     self.assertNotRegex(page.text + shown, r"\b(8999|9000)[-,]")
 
+    @tag("exhaustive")
     def test_admin_and_command_filters_select_the_same_jobs(self):
         for name, statuses in {
             **{status: [status] for status in COLUMNS},

@@ -5,7 +5,7 @@ from unittest import mock, skipUnless
 from django.contrib.auth.models import Permission
 from django.core import mail
 from django.core.files.uploadedfile import SimpleUploadedFile
-from django.test import Client, TestCase, override_settings
+from django.test import Client, TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Batch, Job
@@ -82,6 +82,7 @@ class ImportTests(Shop, TestCase):
         self.assertEqual((self.directory.lookups, upload.contacts.count()), (3, 40))
         self.assertContains(self.client.get(self.url), "4 of 41 jobs done, 37 cancelled")
 
+    @tag("exhaustive")
     def test_429_pauses_all_lookups(self):
         upload = self.upload([f"user{number}@acme.example" for number in range(12)])
         refusal = directory.TooManyRequests(3600)
@@ -97,6 +98,7 @@ class ImportTests(Shop, TestCase):
             directory.find_company("ann@acme.example")
         self.assertEqual(caught.exception.retry_after, 2)
 
+    @tag("exhaustive")
     def test_skipping_a_hopeless_row_lets_the_report_go_out(self):
         upload = self.upload([*EMAILS, "nobody"])
         self.assertEqual(self.run_jobs(), "IMPORTING")

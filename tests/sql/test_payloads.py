@@ -3,7 +3,7 @@
 import os
 
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, QueueError, SerializationError
 from django_nobroker.models import Job
@@ -62,6 +62,7 @@ class RefusedTests(TestCase):
                 with self.subTest(levels=levels, bad=bad):
                     self.assertRefused(nested(levels, bad))
 
+    @tag("exhaustive")
     def test_too_deep_or_too_large_value_is_refused(self):
         self.assertRefused(nested(501))
         self.assertRefused(nested(200_000))
@@ -78,6 +79,7 @@ class RefusedTests(TestCase):
 
 
 class SizeTests(TransactionTestCase):
+    @tag("exhaustive")
     def test_large_payloads_round_trip_or_are_refused(self):
         # Quotes and backslashes double in the JSON, and again in a statement.
         for size in (70_000, 1_000_000, 4_000_000):
@@ -98,6 +100,7 @@ class SizeTests(TransactionTestCase):
         [leased] = queue.lease()
         self.assertTrue(leased.payload == value)
 
+    @tag("exhaustive")
     def test_many_large_payloads_are_all_stored(self):
         values = [f"{number}" + '"' * 400_000 for number in range(12)]
         jobs = queue.enqueue_many(values)

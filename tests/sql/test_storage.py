@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
 from django.db.migrations import RunSQL
 from django.db.migrations.state import ProjectState
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Now
@@ -79,6 +79,7 @@ class ReclaimTests(TransactionTestCase):
 
     @skipUnless(connection.vendor != "postgresql", "see ReindexTests")
     @mock.patch.object(reclaiming, "TRIES", 1)
+    @tag("exhaustive")
     def test_long_reader_makes_compact_give_up(self):
         timeout, left = {
             "sqlite": ("PRAGMA busy_timeout", "the database file"),

@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, QueueError, Snooze, Unique, Worker, transitions
 from django_nobroker.clock import Now
@@ -53,6 +53,7 @@ class SkipDelaysTests(Quiet, TestCase):
         run_due(skip_delays=True)
         self.assertEqual(states(*jobs), ["ready"] * 3)
 
+    @tag("exhaustive")
     def test_endless_delays_raise(self):
         def snooze(job):
             raise Snooze(60)

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 from django.db import transaction
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Queue, QueueError
 from django_nobroker.models import Job
@@ -12,6 +12,7 @@ queue = Queue("absurd")
 
 
 class ManyTests(TestCase):
+    @tag("exhaustive")
     def test_ids_are_real_and_in_the_order_of_the_input(self):
         for number in (1, 5, 250, 1_001, 2_500):
             jobs = queue.enqueue_many([[number, index] for index in range(number)], priority=3)

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import BackoffPolicy, Queue, transitions
 from django_nobroker.clock import Now
@@ -125,6 +125,7 @@ class LastAttemptTests(TestCase):
 
 
 class OutageTests(Quiet, TestCase):
+    @tag("exhaustive")
     def test_default_policy_outlasts_a_half_hour_outage(self):
         mails = Queue().enqueue_many(range(10))
         # Seconds that each mail has waited since the server went away.

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from django.contrib.auth.models import User
 from django.http import QueryDict
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 from django.utils.timezone import now
 from django.utils.translation import gettext_lazy
 from hypothesis import given
@@ -37,6 +37,7 @@ class RoundTripTests(SimpleTestCase):
         self.assertEqual(type(back), type(value))
 
     @given(JSON)
+    @tag("exhaustive")
     def test_any_json_value_round_trips(self, value):
         self.assertComesBack(value)
 

@@ -135,6 +135,7 @@ class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
 
         eventually(look)
 
+    @tag("exhaustive")
     def test_tasks_run_once_their_broken_module_is_fixed(self):
         for name, text in self.BROKEN.items():
             if text is not None:
@@ -162,6 +163,7 @@ class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
         done = Job.objects.filter(task__startswith=PACKAGE).values_list("result", "attempts")
         self.assertEqual(set(done), {("5", 1)})
 
+    @tag("exhaustive")
     def test_worker_survives_a_swapped_code_directory(self):
         part = "def value():\n    return {}\n"
         lazy = "@task\ndef {}():\n    from {}.part import value\n    return value()\n"

@@ -6,7 +6,7 @@ import unittest
 from datetime import timedelta
 from unittest import mock
 
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead, Now, monotonic
@@ -143,6 +143,7 @@ class ScheduleTests(Quiet, TestCase):
 
 
 class TogetherTests(Quiet, TransactionTestCase):
+    @tag("exhaustive")
     def test_ten_workers_starting_together_enqueue_each_slot_once(self):
         names = [f"s{number}" for number in range(5)]
         with setting(**{name: {**SYNC, "overlap": True} for name in names}):

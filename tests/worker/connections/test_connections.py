@@ -5,7 +5,7 @@ import contextlib
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection, connections
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, sql
 from tests.support.sessions import MESSES, opened
@@ -37,6 +37,7 @@ class AsyncTests(Quiet, TransactionTestCase):
         mine = connections["default"]
         self.assertEqual([one for one in found if one.connection and one is not mine], [])
 
+    @tag("exhaustive")
     def test_connection_state_left_by_an_async_handler_is_reset(self):
         async def handler(job):
             if job.payload == "normal":

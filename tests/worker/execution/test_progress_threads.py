@@ -4,7 +4,7 @@ from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import InterfaceError, OperationalError, connection, connections, transaction
-from django.test import override_settings
+from django.test import override_settings, tag
 
 from django_nobroker import LeaseLost, Queue
 from django_nobroker.transitions import reporting
@@ -187,6 +187,7 @@ class BurstTests(ProgressCase):
     """A library's thread reports twice between two checks, and the handler goes on."""
 
     @waits_for_worker
+    @tag("exhaustive")
     def test_only_the_first_report_is_written_before_a_renewal(self):
         def handler(job):
             elsewhere(report_twice, job)

@@ -244,6 +244,7 @@ class LeftoverTests(ThreadCase):
         run(working)
         self.assertEqual((states(*jobs), working.is_retired), (["dead"] * 3, False))
 
+    @tag("exhaustive")
     def test_process_pool_that_an_overdue_job_started_serves_the_next_job(self):
         def handler(job):
             self.assertEqual(pool.submit(abs, -1).result(), 1)
