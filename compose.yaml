@@ -26,3 +26,19 @@ services:
       test: ["CMD", "healthcheck.sh", "--connect", "--innodb_initialized"]
       interval: 2s
       retries: 60
+
+  # Only the benchmarks use these: `docker compose --profile benchmarks up --wait`.
+  rabbitmq:
+    image: rabbitmq:3.13
+    profiles: [benchmarks]
+    ports: ["127.0.0.1:${RABBITMQ_PORT:-5672}:5672"]
+    healthcheck:
+      test: ["CMD", "bash", "-c", "</dev/tcp/127.0.0.1/5672"]
+      interval: 2s
+      retries: 60
+
+  redis:
+    image: redis:7
+    profiles: [benchmarks]
+    command: ["redis-server", "--save", ""]
+    ports: ["127.0.0.1:${REDIS_PORT:-6379}:6379"]

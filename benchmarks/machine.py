@@ -12,10 +12,10 @@ from . import servers
 BESIDE = ("Django", "psycopg", "mysqlclient", "redis", "uvloop", "asyncpg")
 
 
-def describe(entries):
-    """Return the machine, the day, and the versions of these contestants and their servers."""
-    kinds = [kind for kind in servers.KINDS if any(entry.database == kind for entry in entries)]
-    packages = sorted({entry.package for entry in entries} | set(BESIDE), key=str.lower)
+def describe(kinds, packages):
+    """Return the machine, the day, and the versions of these servers and packages."""
+    kinds = [kind for kind in servers.KINDS if kind in kinds]
+    packages = sorted({*packages, *BESIDE}, key=str.lower)
     return {
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
         "machine": f"{_processor()}, {os.cpu_count()} cores, {_memory():.0f} GiB",

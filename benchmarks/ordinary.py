@@ -8,6 +8,7 @@ All queues run side by side, with their default settings. It needs Linux, and Po
 on the same machine.
 """
 
+import json
 import os
 import random
 import sys
@@ -21,7 +22,7 @@ from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 
-from . import contestants, environment, measuring, projects, rounds, servers
+from . import contestants, environment, machine, measuring, projects, rounds, servers
 from .marks import Marks
 from .processes import ROOT, Workers
 
@@ -68,15 +69,30 @@ def main():
     if options.previous:
         names.insert(1, PREVIOUS)
     scenes = [TRICKLE] if options.limits else SCENES
-    parts = ["Server", "Workers"] if options.database in SESSIONS else ["Workers"]
+    report = machine.describe([options.database], set(names) - {PREVIOUS})
+    report |= {"workers": options.workers, "scenes": scenes}
+    report["queues"] = side_by_side(names, scenes, options)
+    print(table(report))
+    if options.json:
+        options.json.write_text(json.dumps(report, indent=1) + "\n")
+
+
+def table(report):
+    """Return the results as a table."""
+    scenes = report["scenes"]
+    parts = ["Workers"] if servers.SQLITE in report["servers"] else ["Server", "Workers"]
     columns = [*scenes, "Latency (ms)", "Memory (MiB)"]
-    print(f"| Queue | CPU time of | {' | '.join(columns)} |\n|---|---|" + "---:|" * len(columns))
-    for name, found in side_by_side(names, scenes, options).items():
+    lines = [
+        f"| Queue | CPU time of | {' | '.join(columns)} |",
+        "|---|---|" + "---:|" * len(columns),
+    ]
+    for name, found in report["queues"].items():
         for index, part in enumerate(parts):
             times = [rounds.Figure.of(one[index] for one in found[scene]) for scene in scenes]
             rest = [rounds.Figure.of(found["p50"]), round(found["memory"])]
             cells = ["", part, *times, "", ""] if index else [name, part, *times, *rest]
-            print(f"| {' | '.join(map(str, cells))} |")
+            lines.append(f"| {' | '.join(map(str, cells))} |")
+    return "\n".join(lines)
 
 
 def parse():
@@ -89,6 +105,7 @@ def parse():
     parser.add_argument("--workers", type=environment.positive, default=4)
     parser.add_argument("--limits", action="store_true", help="give each job a key of its own")
     parser.add_argument("--one-attempt", action="store_true", help="allow no retries")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="where to keep the results")
     return parser.parse_args()
 
 

@@ -33,7 +33,9 @@ def main():
     environment.enter(options)
     entries = chosen(options)
     sizes = measuring.Sizes(options.jobs, options.jobs // 10, options.latencies)
-    report = machine.describe(entries)
+    report = machine.describe(
+        {entry.database for entry in entries}, {entry.package for entry in entries}
+    )
     report |= {"note": options.note, "sizes": vars(sizes), "rounds": []}
     for number in range(options.rounds):
         measuring.tell(f"Round {number + 1} of {options.rounds}")
@@ -74,7 +76,7 @@ def chosen(options):
     ]
     if not found:
         sys.exit("None of the contestants named works on that database; see --list.")
-    return found
+    return contestants.available(found)
 
 
 def run_round(entries, sizes):

@@ -2,7 +2,8 @@
 
 Addresses are read from the variables that the tests read: POSTGRES_HOST, _PORT, _USER, _PASSWORD
 and MYSQL_HOST, _PORT, _USER, _PASSWORD. REDIS_HOST, REDIS_PORT and REDIS_DB name the Redis
-database, which has to be empty. NOBROKER_BENCHMARK_DIR is where SQLite files are made, instead of
+database, which has to be empty. On the server at RABBITMQ_HOST, _PORT, _USER, _PASSWORD, each run
+uses a queue of its own. NOBROKER_BENCHMARK_DIR is where SQLite files are made, instead of
 benchmarks/var; a directory in memory would measure something else.
 """
 
@@ -10,13 +11,18 @@ import contextlib
 import os
 import secrets
 import shutil
+import socket
 import sqlite3
+import sys
 import tempfile
 from pathlib import Path
+from urllib.parse import quote
 
 env = os.environ.get
 
-POSTGRESQL, MYSQL, SQLITE, REDIS = KINDS = ("postgresql", "mysql", "sqlite", "redis")
+KINDS = ("postgresql", "mysql", "sqlite", "redis", "rabbitmq")
+POSTGRESQL, MYSQL, SQLITE, REDIS, RABBITMQ = KINDS
+BROKERS = (REDIS, RABBITMQ)
 
 
 def django_settings(kind, name):
@@ -65,14 +71,57 @@ def redis_url():
     return f"redis://{host}:{port}/{env('REDIS_DB', '15')}"
 
 
+def rabbitmq_url():
+    """Return the address of RabbitMQ."""
+    host, port = _rabbitmq_address()
+    user = quote(env("RABBITMQ_USER", "guest"), safe="")
+    password = quote(env("RABBITMQ_PASSWORD", "guest"), safe="")
+    return f"amqp://{user}:{password}@{host}:{port}//"
+
+
+def rabbitmq():
+    """Return a connection to RabbitMQ."""
+    import kombu
+
+    return kombu.Connection(rabbitmq_url())
+
+
+def _rabbitmq_address():
+    return env("RABBITMQ_HOST", "127.0.0.1"), env("RABBITMQ_PORT", "5672")
+
+
+def broker_variables(kind, name):
+    """Return the variables that tell a worker which server and queue hold its jobs."""
+    return {"BENCHMARK_BROKER": kind, "BENCHMARK_QUEUE": name}
+
+
+def available(kinds):
+    """Return these kinds of servers, without RabbitMQ if it isn't running. It is optional."""
+    kinds = set(kinds)
+    if RABBITMQ in kinds:
+        host, port = _rabbitmq_address()
+        try:
+            socket.create_connection((host, port), timeout=5).close()
+        except OSError:
+            kinds.remove(RABBITMQ)
+            print(
+                f"Skipping RabbitMQ, which doesn't answer at {host}:{port}. To start it, run: "
+                "docker compose up --wait rabbitmq",
+                file=sys.stderr,
+            )
+    return kinds
+
+
 @contextlib.contextmanager
 def fresh(kind):
-    """Make an empty database; yield its name, and remove it at the end."""
+    """Make an empty database or queue; yield its name, and remove it at the end."""
     make, drop = {
         POSTGRESQL: (_create, _drop),
         MYSQL: (_create, _drop),
         SQLITE: (_make_file, _remove_file),
         REDIS: (_require_empty, _empty),
+        # Celery declares the queue and its exchange.
+        RABBITMQ: (_new_name, _delete_queue),
     }[kind]
     name = make(kind)
     try:
@@ -99,6 +148,9 @@ def version(kind):
         return f"SQLite {sqlite3.sqlite_version}"
     if kind == REDIS:
         return f"Redis {_redis().info('server')['redis_version']}"
+    if kind == RABBITMQ:
+        with rabbitmq() as broker:
+            return f"RabbitMQ {broker.connection.server_properties['version']}"
     if kind == POSTGRESQL:
         return f"PostgreSQL {ask(kind, 'SHOW server_version').split()[0]}"
     full = ask(kind, "SELECT VERSION()")
@@ -135,8 +187,12 @@ def _connected(kind, name=None):
         yield made
 
 
+def _new_name(kind):
+    return f"nobroker_benchmark_{secrets.token_hex(4)}"
+
+
 def _create(kind):
-    name = f"nobroker_benchmark_{secrets.token_hex(4)}"
+    name = _new_name(kind)
     charset = " CHARACTER SET utf8mb4" if kind == MYSQL else ""
     with _connected(kind) as connection, connection.cursor() as cursor:
         cursor.execute(f"CREATE DATABASE {name}{charset}")
@@ -147,6 +203,12 @@ def _drop(kind, name):
     force = " WITH (FORCE)" if kind == POSTGRESQL else ""
     with _connected(kind) as connection, connection.cursor() as cursor:
         cursor.execute(f"DROP DATABASE IF EXISTS {name}{force}")
+
+
+def _delete_queue(kind, name):
+    with rabbitmq() as broker:
+        broker.default_channel.queue_delete(name)
+        broker.default_channel.exchange_delete(name)
 
 
 def _make_file(kind):

@@ -65,8 +65,8 @@ def rewritten(page, block):
 def base_of(name):
     """Return whom a contestant is compared with: django-nobroker on the same database."""
     database = contestants.named(name).database
-    # It does not work on Redis: there, on the database that stands nearest.
-    database = servers.POSTGRESQL if database == servers.REDIS else database
+    # It does not work on a broker: there, on the database that stands nearest.
+    database = servers.POSTGRESQL if database in servers.BROKERS else database
     return f"{contestants.NOBROKER}@{database}"
 
 
@@ -137,7 +137,7 @@ def conditions(report, source):
 
 def heading(report, kind):
     """Return the heading of a database's table."""
-    durable = ", not durable" if kind == servers.REDIS else ""
+    durable = ", not durable" if kind in servers.BROKERS else ""
     return report["servers"][kind] + durable
 
 

@@ -16,7 +16,9 @@ def main():
     """Drain with every setting in every round, and print the rates, the chosen settings first."""
     options = parse()
     environment.enter(options)
-    for name in options.only or [entry.name for entry in contestants.ENTRIES]:
+    for name in options.only or [
+        entry.name for entry in contestants.available(contestants.ENTRIES)
+    ]:
         compare(name, options)
 
 

@@ -7,7 +7,8 @@ import importlib
 import os
 from dataclasses import dataclass, replace
 
-from benchmarks.servers import MYSQL, POSTGRESQL, REDIS, SQLITE
+from benchmarks import servers
+from benchmarks.servers import MYSQL, POSTGRESQL, RABBITMQ, REDIS, SQLITE
 
 NOBROKER = "django-nobroker"
 
@@ -37,6 +38,7 @@ class Entry:
     def environment(self, name):
         """Return the variables that its processes need, for a database with this name."""
         found = {"BENCHMARK_DATABASE": self.database, "BENCHMARK_NAME": name}
+        found |= servers.broker_variables(self.database, name)
         if self.app:
             found |= {
                 "DJANGO_SETTINGS_MODULE": "benchmarks.settings",
@@ -118,6 +120,7 @@ ENTRIES = [
     *_django(SQLITE),
     Entry("Celery", "celery", REDIS, "celery", durable=False),
     Entry("Dramatiq", "dramatiq", REDIS, "dramatiq", durable=False),
+    Entry("Celery", "celery", RABBITMQ, "celery", durable=False),
 ]
 
 
@@ -125,3 +128,9 @@ def named(name):
     """Return the entry with this name."""
     [found] = [entry for entry in ENTRIES if entry.name == name]
     return found
+
+
+def available(entries):
+    """Return the entries, without those whose optional server isn't running."""
+    kinds = servers.available(entry.database for entry in entries)
+    return [entry for entry in entries if entry.database in kinds]

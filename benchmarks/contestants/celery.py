@@ -1,5 +1,9 @@
-"""Celery on Redis. Redis as it is usually run loses what it had not saved: not durable."""
+"""Celery on Redis or RabbitMQ.
 
+Neither is durable here: Redis doesn't save, and publishing doesn't wait for RabbitMQ to confirm.
+"""
+
+import os
 import sys
 
 import celery
@@ -17,6 +21,26 @@ app.conf.update(
     worker_prefetch_multiplier=100,
     worker_send_task_events=False,
 )
+ON_RABBITMQ = os.environ.get("BENCHMARK_BROKER") == servers.RABBITMQ
+if ON_RABBITMQ:
+    app.conf.update(
+        broker_url=servers.rabbitmq_url(),
+        task_default_queue=os.environ["BENCHMARK_QUEUE"],
+        # Its exchanges would outlive the run.
+        worker_enable_remote_control=False,
+    )
+
+
+def worker_arguments(pool, concurrency):
+    """Return the arguments of a worker that doesn't talk to other workers."""
+    without = [f"--without-{what}" for what in ("gossip", "mingle", "heartbeat")]
+    return [
+        "worker",
+        f"--pool={pool}",
+        f"--concurrency={concurrency}",
+        "--loglevel=ERROR",
+        *without,
+    ]
 
 
 @app.task(name="noop")
@@ -32,20 +56,29 @@ def stamp(number):
 
 
 class Contestant(contract.Contestant):
-    """Two children, acknowledged late, without results: at least once, as the others are."""
+    """Acknowledged late, without results: at least once, as the others are."""
 
     largest_call = None
     most_jobs = 6000
-    children = 2
-    pool = "prefork"
-    tried = ({"children": 1}, {"children": 4}, {"pool": "threads"}, {"pool": "solo"})
+    processes = 2
+    children = 1
+    pool = "solo"
+    tried = (
+        {"processes": 1},
+        {"processes": 1, "children": 2, "pool": "prefork"},
+        {"processes": 1, "children": 2, "pool": "threads"},
+    )
 
     @property
     def manner(self):
-        return f"1 × {self.children} ({self.pool}), acks late, prefetch 100"
+        return f"{self.processes} × {self.children} ({self.pool}), acks late, prefetch 100"
 
     def prepare(self):
-        self.redis = redis.Redis.from_url(servers.redis_url())
+        if ON_RABBITMQ:
+            self.broker = servers.rabbitmq()
+            self.channel = self.broker.channel()
+        else:
+            self.broker = redis.Redis.from_url(servers.redis_url())
 
     def enqueue(self, count):
         for number in range(count):
@@ -58,13 +91,14 @@ class Contestant(contract.Contestant):
         stamp.delay(number)
 
     def worker_command(self):
-        without = [f"--without-{what}" for what in ("gossip", "mingle", "heartbeat")]
-        command = [sys.executable, "-m", "celery", "-A", __name__, "worker"]
-        size = [f"--concurrency={self.children}", f"--pool={self.pool}"]
-        return [*command, *size, "--loglevel=ERROR", *without]
+        command = [sys.executable, "-m", "celery", "-A", __name__]
+        return [*command, *worker_arguments(self.pool, self.children)]
 
     def is_empty(self):
-        return self.redis.llen("celery") + self.redis.hlen("unacked") == 0
+        if ON_RABBITMQ:
+            # AMQP doesn't count unacknowledged messages, so the last acknowledgements aren't timed.
+            return self.channel.queue_declare(self.name, passive=True).message_count == 0
+        return self.broker.llen("celery") + self.broker.hlen("unacked") == 0
 
     def close(self):
-        self.redis.close()
+        self.broker.close()

@@ -13,7 +13,7 @@ app.conf.update(
 
 
 class Contestant(nobroker.Contestant):
-    """Two processes, as Celery has two children."""
+    """Two processes, as Celery has."""
 
     largest_call = None
     most_jobs = celery.Contestant.most_jobs

@@ -1,1 +1,1 @@
-"""Jobs that use the ORM, on django-nobroker, Celery and procrastinate."""
+"""Jobs that use the ORM, on django-nobroker and its peers."""

@@ -3,8 +3,11 @@
 import json
 import re
 import shlex
+import socket
 import sys
+from contextlib import redirect_stderr
 from importlib import import_module
+from io import StringIO
 from pathlib import Path
 from unittest import SkipTest, mock
 from xml.etree import ElementTree
@@ -16,7 +19,7 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import chart, contestants, measuring, rounds, servers, summary
+from benchmarks import chart, contestants, measuring, realistic, rounds, servers, summary
 from tests import settings
 from tests.docs.pages import Page
 
@@ -176,12 +179,12 @@ class ContestantsTests(SimpleTestCase):
         names = [entry.name for entry in contestants.ENTRIES]
         self.assertEqual(len(set(names)), len(names))
         for name in names:
-            self.assertRegex(name, r"^[\w-]+@(postgresql|mysql|sqlite|redis)$")
+            self.assertRegex(name, r"^[\w-]+@(postgresql|mysql|sqlite|redis|rabbitmq)$")
             self.assertIn(summary.base_of(name), names)
 
-    def test_only_redis_contestants_are_not_durable(self):
+    def test_only_contestants_on_brokers_are_not_durable(self):
         for entry in contestants.ENTRIES:
-            self.assertEqual(entry.durable, entry.database != servers.REDIS)
+            self.assertEqual(entry.durable, entry.database not in servers.BROKERS)
 
 
 class ServersTests(SimpleTestCase):
@@ -195,6 +198,23 @@ class ServersTests(SimpleTestCase):
             for key in keys:
                 self.assertEqual(ours[key], f"some {key}")
                 self.assertEqual(theirs[key], f"some {key}")
+
+    def brokers_with_rabbitmq_at(self, server):
+        host, port = server.getsockname()
+        address = {"RABBITMQ_HOST": host, "RABBITMQ_PORT": str(port)}
+        with mock.patch.dict("os.environ", address), redirect_stderr(StringIO()) as said:
+            return {setup.broker for setup in realistic.chosen(["Celery"])}, said.getvalue()
+
+    def test_rabbitmq_is_skipped_with_a_message_unless_it_answers(self):
+        with socket.socket() as server:
+            server.bind(("127.0.0.1", 0))
+            brokers, said = self.brokers_with_rabbitmq_at(server)
+            self.assertEqual(brokers, {servers.POSTGRESQL, servers.REDIS})
+            self.assertIn("Skipping RabbitMQ", said)
+            server.listen()
+            self.assertEqual(
+                self.brokers_with_rabbitmq_at(server), ({*brokers, servers.RABBITMQ}, "")
+            )
 
     def test_sqlite_file_is_created_and_removed(self):
         with servers.fresh(servers.SQLITE) as name:
