@@ -14,6 +14,8 @@ class Setup(NamedTuple):
     driver: str
     # The server that holds the jobs. Handlers always use PostgreSQL.
     broker: str = POSTGRESQL
+    # Whether it is left out with --processes.
+    needs_threads: bool = False
 
     @property
     def name(self):
@@ -28,6 +30,7 @@ SETUPS = (
     Setup("Celery", "solo workers on Redis", "SoloCelery", REDIS),
     Setup("Celery", "prefork pool on RabbitMQ", "Celery", RABBITMQ),
     Setup("Celery", "solo workers on RabbitMQ", "SoloCelery", RABBITMQ),
+    Setup("Celery", "thread pool on RabbitMQ", "ThreadedCelery", RABBITMQ, needs_threads=True),
     Setup("procrastinate", "one job at a time", "Procrastinate"),
     Setup("procrastinate", "fetching ahead", "TunedProcrastinate"),
     Setup("potatoq", "on PostgreSQL", "Potatoq"),
