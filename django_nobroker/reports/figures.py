@@ -38,7 +38,8 @@ def percent(share: float | None) -> str:
         return f"<{percent(0.001)}"
     if 0.999 < share < 1:
         return f">{percent(0.999)}"
-    return f"{number(round(100 * share, 1), 1)}%"
+    value = round(100 * share, 1)
+    return f"{number(value, 1 if value % 1 else 0)}%"
 
 
 def duration(seconds: float | None) -> str:
@@ -59,6 +60,21 @@ def duration(seconds: float | None) -> str:
     if seconds < DAY:
         return _("%(large)d h %(small)d min") % _split(seconds, HOUR, MINUTE)
     return _("%(large)d d %(small)d h") % _split(seconds, DAY, HOUR)
+
+
+def rough_duration(seconds: float) -> str:
+    """Return a duration to the second below a minute, to the minute below a day, or to the hour."""
+    if round(seconds) < MINUTE:
+        return duration(round(seconds))
+    unit = MINUTE if seconds < DAY else HOUR
+    seconds = round(seconds / unit) * unit
+    if seconds < HOUR:
+        return _("%d min") % (seconds // MINUTE)
+    if seconds < DAY and seconds % HOUR == 0:
+        return _("%d h") % (seconds // HOUR)
+    if seconds % DAY == 0:
+        return _("%d d") % (seconds // DAY)
+    return duration(seconds)
 
 
 def _split(seconds: float, large: int, small: int) -> dict[str, float]:
@@ -111,7 +127,7 @@ class Moment:
     def away(self) -> str:
         """The relative time, such as "5 s ago"."""
         seconds = round((self.instant - self.now).total_seconds())
-        params = {"time": duration(abs(seconds))}
+        params = {"time": rough_duration(abs(seconds))}
         return (_("in %(time)s") if seconds > 0 else _("%(time)s ago")) % params
 
 

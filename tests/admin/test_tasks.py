@@ -51,20 +51,20 @@ class TaskPageTests(TestCase):
     def test_task_page_shows_failure_rate_and_run_times(self):
         count_attempts(TASK, done=[4] * 9 + [8] + [12] * 8 + [16, 50], failed=5, dead=1)
         page = text(self.client.get(PAGE))
-        self.assertIn("Done 20 Failed attempts 5 Failure rate 20.0% Jobs that died 1", page)
+        self.assertIn("Done 20 Failed attempts 5 Failure rate 20% Jobs that died 1", page)
         self.assertIn("Median 8 s 95th percentile 16 s Longest 50 s", page)
 
     def test_failures_before_the_period_do_not_inflate_the_failure_rate(self):
         count_attempts(TASK, failed=1, dead=1, at=hours_ago(30))
         finished("dead", ago=30 * 3600)
         count_attempts(TASK, done=[1] * 4)
-        self.assertIn("Failure rate 0.0% day before: 100.0%", text(self.client.get(PAGE)))
+        self.assertIn("Failure rate 0% day before: 100%", text(self.client.get(PAGE)))
 
     def test_figures_stand_beside_those_of_the_period_before(self):
         count_attempts(TASK, done=[1] * 12_000, at=hours_ago(30))
         count_attempts(TASK, done=[4] * 12_000)
         self.assertIn("Median 4 s day before: 1 s", text(self.client.get(PAGE)))
-        self.assertIn("12,000 0.0% 4 s was 1 s", text(self.client.get(LIST)))
+        self.assertIn("12,000 0% 4 s was 1 s", text(self.client.get(LIST)))
 
     def test_list_ignores_a_change_of_the_median_by_one_bucket(self):
         count_attempts(TASK, done=[0.031] * 10, at=hours_ago(30))
@@ -75,7 +75,7 @@ class TaskPageTests(TestCase):
         count_attempts(TASK, done=[1] * 63, failed=37)
         count_attempts("other.task", done=[1] * 99, failed=1)
         found = re.findall('<strong class="nobroker-bad">(.*?)<', self.client.get(LIST).text)
-        self.assertEqual(found, ["37.0%"])
+        self.assertEqual(found, ["37%"])
 
     def test_sums_are_not_compared_with_a_partly_counted_period(self):
         count_attempts(TASK, done=[1] * 10, at=hours_ago(26))

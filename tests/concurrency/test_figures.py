@@ -79,7 +79,7 @@ class IncidentTests(ProcessTestCase):
         self.mark("outage")
         incident.invoice.enqueue_many([([], {})] * 8)
         self.work()
-        self.assertIn("Failed attempts 8 Failure rate 80.0%", text(self.page(invoices[0].task)))
+        self.assertIn("Failed attempts 8 Failure rate 80%", text(self.page(invoices[0].task)))
         self.assert_failure_chart_lists(invoices.filter(state="ready"))
         invoices.run_now()
         self.work()

@@ -1,6 +1,6 @@
 """Numbers, durations and instants as people read them."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from django.test import SimpleTestCase, override_settings
 from django.utils import timezone, translation
@@ -25,9 +25,22 @@ class FigureTests(SimpleTestCase):
         ):
             self.assertEqual(figures.duration(seconds), expected)
 
+    def test_relative_times_are_rounded_and_omit_an_empty_unit(self):
+        now = datetime(2026, 3, 1, tzinfo=UTC)
+        for seconds, expected in (
+            (-59, "59 s ago"),
+            (-890, "15 min ago"),
+            (-3590, "1 h ago"),
+            (5400, "in 1 h 30 min"),
+            (86390, "in 1 d"),
+            (7 * 86400 - 5, "in 7 d"),
+            (-30 * 3600, "1 d 6 h ago"),
+        ):
+            self.assertEqual(figures.Moment(now + timedelta(seconds=seconds), now).away, expected)
+
     def test_percentage_does_not_round_away_a_rare_outcome(self):
         shown = [figures.percent(share) for share in (None, 0, 1e-5, 2 / 3, 0.99999, 1)]
-        self.assertEqual(shown, ["–", "0.0%", "<0.1%", "66.7%", ">99.9%", "100.0%"])
+        self.assertEqual(shown, ["–", "0%", "<0.1%", "66.7%", ">99.9%", "100%"])
 
     def test_numbers_follow_the_active_language(self):
         self.assertEqual(figures.number(1234567, or_more=True), "1,234,567+")
