@@ -5,7 +5,7 @@ from unittest import mock
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.utils import quote
 from django.db import OperationalError, connections
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, tasks, transitions
@@ -42,6 +42,7 @@ class ControlTests(ControlCase):
         self.assertEqual(logged, ["Paused.", "Throttled to 2 at a time.", "Resumed."])
         self.assertRedirects(self.client.get(log[0].get_admin_url(), follow=True), PAGE)
 
+    @tag("exhaustive")
     def test_pages_name_the_pause_before_and_after_the_job_is_held(self):
         job = add.enqueue(1)
         transitions.pause_task("default", add, by=EVIL)
@@ -53,6 +54,13 @@ class ControlTests(ControlCase):
                     self.assertNotContains(page, EVIL)
                     self.assertNotContains(page, "2,147")
             run_due()
+
+    def test_pause_gets_an_end_without_starting_its_jobs(self):
+        add.enqueue(1)
+        self.assertRegex(self.post("pause").text, r'name="seconds".*\s.*value="pause">Set end')
+        self.assertContains(self.post("pause", seconds=2 * 86400), "The pause ends in 2 d.")
+        run_due()
+        self.assertEqual(Job.objects.get().state, "ready")
 
     def test_only_a_throttled_task_shows_its_limit(self):
         self.assertNotRegex(self.client.get(PAGE).text, 'name="count"[^>]*value=')
