@@ -13,7 +13,7 @@ from django.urls import path, reverse
 from django.utils.html import strip_tags
 
 from django_nobroker import Queue, transitions
-from django_nobroker.admin import JobAdmin, QueueControlAdmin, WorkerAdmin
+from django_nobroker.admin import DeadLetterAdmin, JobAdmin, QueueControlAdmin, WorkerAdmin
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import Attempt, Job, Minute, TaskTotal, WorkerProcess
@@ -115,7 +115,7 @@ class FindingTests(PageTestCase):
         page = self.client.get(URL)
         self.assertEqual(page.context["findings"][0].finding.task, "shop.pay")
         self.assertContains(page, "No failures in the last hour.", count=4)
-        self.assertContains(page, 'class="button">Pause task', count=1)
+        self.assertContains(page, '<a class="button" ', count=1)
 
     def test_page_of_a_failing_task_links_to_its_failed_jobs(self):
         job = bury(wrapped, "down", task="shop.pay")
@@ -124,6 +124,39 @@ class FindingTests(PageTestCase):
         page = self.client.get(reverse("admin:nobroker_job_task", args=["shop.pay"]))
         url = re.search('Failed attempts</dt><dd><a href="(.*?)"', page.text)[1]
         self.assertEqual(self.listed(self.client.get(html.unescape(url))), {job.pk})
+
+    def test_failing_task_with_only_dead_jobs_has_one_row_that_opens_them(self):
+        fail_jobs("shop.pay", count=4)
+        fail_jobs("shop.mail", at=ago(50 * 60))
+        page = self.client.get(URL)
+        failing, other = page.context["findings"]
+        self.assertEqual((other.label, other.finding.task), ("Dead letters", "shop.mail"))
+        self.assertIn("4 jobs died", failing.detail)
+        labels = [button.label for button in failing.buttons]
+        self.assertEqual(labels, ["Open dead letters", "Pause task"])
+        self.assertContains(self.click(page, "Open dead letters"), "4 dead letters.")
+
+    def test_failing_task_with_a_retry_offers_a_pause_and_links_to_its_dead_letters(self):
+        fail_jobs("shop.pay", count=4)
+        fail_jobs("shop.pay", count=1, dead=False)
+        page = self.client.get(URL)
+        [row] = page.context["findings"]
+        self.assertEqual([button.label for button in row.buttons], ["Pause task"])
+        self.assertContains(self.click(page, "4 jobs died"), "4 dead letters.")
+
+    def test_failing_task_does_not_name_dead_letters_that_are_hidden(self):
+        fail_jobs("shop.pay")
+        with mock.patch.object(DeadLetterAdmin, "has_view_permission", return_value=False):
+            [row] = self.client.get(URL).context["findings"]
+        self.assertNotIn("died", row.detail)
+        self.assertEqual([button.label for button in row.buttons], ["Pause task"])
+
+    def test_backlog_recommends_workers_and_explains_a_throttle_only_if_it_offers_one(self):
+        add_worker()
+        backlog()
+        self.assertNotIn("throttle", self.assert_backlog("More workers").detail)
+        Job.objects.update(task="shop.flood")
+        self.assert_backlog("A throttle only helps other tasks.")
 
     def test_dead_letters_are_noted_for_a_week(self):
         for hours in (6, 160, 170):

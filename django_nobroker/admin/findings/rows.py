@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -43,10 +43,20 @@ class Row(NamedTuple):
     buttons: list[Button]
 
 
-def context(pages: BaseAdmin, request: HttpRequest, findings: Sequence[Finding]) -> dict[str, Any]:
-    """Return the rows that the user may see, and the most serious kind that is hidden."""
+def context(
+    pages: BaseAdmin,
+    request: HttpRequest,
+    findings: Sequence[Finding],
+    retrying: Collection[str] = (),
+) -> dict[str, Any]:
+    """Return the rows that the user may see, and the most serious kind that is hidden.
+
+    `retrying` names the failing tasks that have jobs with attempts left.
+    """
     visible = visibility.visible(Bar(pages.admin_site, request), findings)
     hidden = Counter(one.kind for one in findings) - Counter(one.kind for one in visible)
+    letters = _letters_of_failing_tasks(visible)
+    visible = [one for one in visible if one is not letters.get(one.task)]
     most = MOST_OF_A_KIND if "more" in request.GET else MOST_ROWS
     shown = [
         one
@@ -56,12 +66,35 @@ def context(pages: BaseAdmin, request: HttpRequest, findings: Sequence[Finding])
     errors = _errors(
         pages, request, [one.job for one in shown if one.job and DISPLAYS[one.kind].shows_error]
     )
+    links = Links(pages)
+    rows = []
+    for finding in shown:
+        row = _row(links, request, finding, errors.get(finding.job, ""))
+        if finding.kind == Kind.FAILING_TASK and finding.task in letters:
+            dead = _row(links, request, letters[finding.task], "")
+            row = _with_letters(row, dead, is_retrying=finding.task in retrying)
+        rows.append(row)
     return {
-        "findings": [_row(Links(pages), request, one, errors.get(one.job, "")) for one in shown],
+        "findings": rows,
         "findings_left_out": len(visible) - len(shown),
         "can_show_more": most == MOST_ROWS,
         "hidden_finding": next((kind for kind in hidden if kind.level != Level.NOTE), None),
     }
+
+
+def _letters_of_failing_tasks(findings: Sequence[Finding]) -> dict[str, Finding]:
+    """Return the findings about dead letters that need no row of their own, by task."""
+    failing = {one.task for one in findings if one.kind == Kind.FAILING_TASK and one.task}
+    return {
+        one.task: one for one in findings if one.kind == Kind.DEAD_LETTERS and one.task in failing
+    }
+
+
+def _with_letters(failing: Row, dead: Row, *, is_retrying: bool) -> Row:
+    """Join the two rows of a task. A pause comes first only while it can save failed jobs."""
+    detail = format_html("{}<div>{}</div>", failing.detail, dead.figure)
+    buttons = failing.buttons if is_retrying else [*dead.buttons, *failing.buttons]
+    return failing._replace(detail=detail, buttons=buttons)
 
 
 def _in_steady_order(findings: list[Finding], most: int) -> list[Finding]:
