@@ -38,6 +38,53 @@ class JobPageTests(TestCase):
         self.assertLess(text.index("Attempt 2 failed"), text.index("Attempt 1 failed"))
         self.assertLess(text.index("Attempt 1 failed"), text.index("Enqueued"))
 
+    def failures(self, *errors, payload=None):
+        """Return the page of a job that has failed with these errors, and its entries for them."""
+        job = Queue("emails").enqueue(payload, max_attempts=len(errors))
+        for error in errors:
+            fail(job, error, delay=0)
+        response = self.client.get(page(job))
+        return response, [entry for entry in response.context["timeline"].recent if entry.message]
+
+    def test_attempts_with_one_error_are_one_entry_that_has_each_traceback(self):
+        response, [entry] = self.failures(*[OSError(SCRIPT)] * 21)
+        self.assertEqual(entry.what, "21 attempts failed")
+        inside = response.text.partition("Each attempt")[2].partition("</ol>")[0]
+        for text in ("<time ", "<summary>Traceback", "OSError"):
+            self.assertEqual(inside.count(text), 21)
+        self.assertNotContains(response, "<script>alert")
+
+    def test_another_error_ends_a_run_of_attempts(self):
+        _, entries = self.failures(*map(OSError, "aabaaa"))
+        expected = ["3 attempts failed", "Attempt 3 failed", "2 attempts failed"]
+        self.assertEqual([entry.what for entry in entries], expected)
+
+    def test_errors_that_differ_only_in_a_secret_are_one_entry(self):
+        secrets = {"password": "canary-one", "token": "canary-two"}
+        response, entries = self.failures(*map(OSError, secrets.values()), payload=secrets)
+        self.assertEqual(len(entries), 1)
+        self.assertNotContains(response, "canary")
+
+    def test_long_tracebacks_end_a_page_early_and_continue_on_the_next(self):
+        job = Queue("emails").enqueue({})
+        Attempt.objects.bulk_create(
+            Attempt(job=job, fence=number, number=number, message="m", traceback="a b\n" * 9000)
+            for number in range(1, 15)
+        )
+        first = self.client.get(page(job))
+        self.assertContains(first, "<strong>11 attempts failed")
+        rest = self.client.get(page(job), {"before": first.context["timeline"].before})
+        self.assertContains(rest, "<strong>3 attempts failed")
+
+    def test_discard_stands_beside_retry_and_is_quieter(self):
+        self.client.force_login(staff("view_job", "retry_job", "discard_job", name="ann"))
+        response, _ = self.failures(OSError())
+        state = response.text.partition('<section class="nobroker-state')[2].partition("</section")[
+            0
+        ]
+        self.assertRegex(state, r'(?s)"button">Retry<.*nobroker-quiet nobroker-loses">Discard…')
+        self.assertContains(response, "Discard…", count=1)
+
     def test_page_of_every_state_takes_few_queries(self):
         queue = Queue("emails")
         done, leased, ready = queue.enqueue(1), queue.enqueue(2), queue.enqueue(3)
@@ -99,6 +146,7 @@ class JobPageTests(TestCase):
         self.client.force_login(staff("view_job", "unmask_job", name="root"))
         self.assertIn("canary-5f3c", self.read(job))
 
+    @tag("exhaustive")
     def test_page_opens_for_malformed_rows(self):
         deep = "[" * 5000 + "]" * 5000
         rows = {

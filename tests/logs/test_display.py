@@ -1,11 +1,13 @@
 """Logs in the admin and in `nobroker show`, and what is masked in them."""
 
 from datetime import timedelta
+from unittest import mock
 
 from django.test import TestCase, tag
 from django.utils.html import escape
 
 from django_nobroker import Queue, Reject, Snooze, transitions
+from django_nobroker.admin.detail import timeline
 from django_nobroker.models import AttemptLog
 from django_nobroker.values.log_lines import MAX_MESSAGE, Line, encode
 from tests.support.admin.jobs import SCRIPT, page
@@ -54,6 +56,7 @@ class LayoutTests(DisplayCase):
         self.assertRegex(text, r"Log of attempt 1\n.*:\d\d  WARNING  run-1-0\n\nAttempt 1 failed")
 
     @tag("exhaustive")
+    @mock.patch.object(timeline, "ATTEMPTS", 10)
     def test_older_logs_are_on_the_page_of_their_attempts(self):
         job = ran(lambda job: logger.info("run-%s.", job.attempts) or 1 / 0, max_attempts=12)
         newer, older = self.html(job), self.html(job, "?before=5")

@@ -6,13 +6,17 @@ may have written megabytes into each.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import cache
+from itertools import groupby
+from typing import Any
 
 from django.db.models.functions import Left, Length
 from django.utils import timezone
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from ...fields import RawTextField
 from ...models import Attempt, Job, State
@@ -22,7 +26,9 @@ from ...reports.jobs.logs import Log
 from ...reports.jobs.states import Status, status_of
 from .excerpts import SHOWN, Excerpt, excerpt
 
-ATTEMPTS = 10
+# A page has up to N attempts, and fewer if their texts are longer than MOST_CHARACTERS in all.
+ATTEMPTS = 25
+MOST_CHARACTERS = 10 * SHOWN
 # Maps the name of a text to its download URL.
 Address = Callable[[str], str]
 
@@ -47,9 +53,12 @@ class TimelineEntry:
     worker: str = ""
     # The attempt's duration.
     took: str = ""
+    error_class: str = ""
     message: Excerpt | None = None
     traceback: Excerpt | None = None
     log: ShownLog | None = None
+    # The consecutive attempts with one error that this entry stands for, newest first.
+    attempts: Sequence[TimelineEntry] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,11 +76,14 @@ def timeline(
 ) -> Timeline:
     """Return the newest page of a job's timeline, or the page before the fence `before`."""
     found = _attempts(job, before)
-    more = found[ATTEMPTS - 1].fence if len(found) > ATTEMPTS else None
+    on_page = list(_fitting(found))
+    more = on_page[-1].fence if len(found) > len(on_page) else None
+    # Most attempts of a job have the same traceback.
+    mask = cache(texts.text)
     shown = {log.fence: _shown(log, is_newest=log is logs[-1]) for log in logs}
     runs = [
-        (one.fence, replace(_failure(one, now, texts, url), log=shown.get(one.fence)))
-        for one in found[:ATTEMPTS]
+        (one.fence, replace(_failure(one, now, mask, url), log=shown.get(one.fence)))
+        for one in on_page
     ]
     # Runs that didn't fail have no entry yet, except for the job's last lease.
     for log in logs:
@@ -81,10 +93,41 @@ def timeline(
             what = _("Attempt %(number)s ran") % {"number": log.attempt}
             entry = TimelineEntry(when=moment(log.started_at, now), what=what, log=shown[log.fence])
             runs.append((log.fence, entry))
-    events = [entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]
+    events = list(_folded([entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]))
     if before is None:
         events = [*_last(job, now), *events]
     return Timeline(events, list(_first(job, now)), more, shown[logs[-1].fence] if logs else None)
+
+
+def _fitting(attempts: list[Any]) -> Iterator[Attempt]:
+    """Yield the first attempts, as many as fit on a page."""
+    characters = 0
+    for attempt in attempts[:ATTEMPTS]:
+        characters += len(attempt.message_start or "") + len(attempt.traceback_start or "")
+        if characters > MOST_CHARACTERS:
+            return
+        yield attempt
+
+
+def _folded(entries: list[TimelineEntry]) -> Iterator[TimelineEntry]:
+    """Replace consecutive attempts with the same error by one entry.
+
+    The messages are already masked, so the entries don't reveal whether two secrets differ.
+    """
+    for _error, group in groupby(entries, lambda entry: (entry.error_class, entry.message)):
+        alike = list(group)
+        newest = alike[0]
+        if len(alike) == 1 or newest.message is None:
+            yield from alike
+            continue
+        what = ngettext("%(count)s attempt failed", "%(count)s attempts failed", len(alike))
+        yield TimelineEntry(
+            when=newest.when,
+            what=what % {"count": len(alike)},
+            kind=newest.kind,
+            message=newest.message,
+            attempts=[replace(entry, message=None) for entry in alike],
+        )
 
 
 def _shown(log: Log, *, is_newest: bool) -> ShownLog:
@@ -119,11 +162,14 @@ def _attempts(job: Job, before: int | None) -> list[Attempt]:
     return sorted(read, key=lambda attempt: (attempt.fence, attempt.pk), reverse=True)
 
 
-def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> TimelineEntry:
+def _failure(
+    attempt: Attempt, now: datetime, mask: Callable[..., str], url: Address
+) -> TimelineEntry:
     def part(name: str) -> Excerpt:
         start, size = getattr(attempt, f"{name}_start"), getattr(attempt, f"{name}_size") or 0
-        seen = texts.text(start or "", is_cut=size > SHOWN)
-        return excerpt(seen, url(f"{name}-{attempt.pk}"), size=max(size, len(seen)))
+        seen = mask(start or "", is_cut=size > SHOWN)
+        size = max(size, len(seen))
+        return excerpt(seen, url(f"{name}-{attempt.pk}") if size > SHOWN else "", size=size)
 
     took = ""
     if attempt.started_at is not None:
@@ -134,6 +180,7 @@ def _failure(attempt: Attempt, now: datetime, texts: JobTexts, url: Address) -> 
         kind="failed",
         worker=attempt.worker,
         took=took,
+        error_class=attempt.error_class,
         message=part("message") or Excerpt(attempt.error_class),
         traceback=part("traceback"),
     )
