@@ -40,9 +40,9 @@ class RetryTests(Asking):
         jobs = [*dead(6), *dead(3, error_class="KeyError"), *dead(2, queue="sync")]
         dead()  # not selected
         question = self.ask("retry", jobs)
-        self.assertContains(question, "<strong>emails</strong>, builtins.ValueError: 6<")
-        self.assertContains(question, "<strong>emails</strong>, KeyError: 3<")
-        self.assertContains(question, "<strong>sync</strong>, builtins.ValueError: 2<")
+        self.assertContains(question, ">emails, builtins.ValueError: <strong>6<")
+        self.assertContains(question, ">emails, KeyError: <strong>3<")
+        self.assertContains(question, ">sync, builtins.ValueError: <strong>2<")
 
     def test_nothing_changes_before_the_confirmation(self):
         jobs = dead(3)
@@ -210,7 +210,8 @@ class RunNowTests(Asking):
         due = self.queue.enqueue({})
         question = self.ask("run_now", Job.objects.all(), JOBS)
         self.assertContains(question, "Run 4 jobs now?")
-        self.assertContains(question, "emails</span></td><td>ConnectionError<", count=3)
+        self.assertContains(question, "<dd>emails<")
+        self.assertContains(question, ">ConnectionError</span></td>", count=3)
         self.assertEqual(self.queue.stats().delayed, 4)
         self.assertEqual(self.told(self.answer(question)), ["4 jobs are due now."])
         self.assertEqual(self.queue.jobs.due().count(), 5)

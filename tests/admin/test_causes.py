@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from functools import partial
 from unittest import mock
 
-from django.test import override_settings
+from django.test import override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
@@ -204,6 +204,7 @@ class ActionTests(CauseCase):
 
 @mock.patch.object(causes, "SAMPLE", 9)
 class SampleTests(CauseCase):
+    @tag("exhaustive")
     def test_estimated_counts_say_so_until_all_jobs_are_searched(self):
         outage()
         row = self.rows()[0]
@@ -226,6 +227,7 @@ class SampleTests(CauseCase):
         for text in ("in a sample", "nobroker-parts"):
             self.assertNotContains(again, text)
 
+    @tag("exhaustive")
     def test_action_covers_the_whole_cause_in_steps(self):
         for action, seconds, more in (
             ("retry", 5, ""),
@@ -286,6 +288,7 @@ class SearchTests(CauseCase):
 
     @mock.patch.object(causes, "SAMPLE", 4)
     @mock.patch.object(scanning, "LOOKED_THROUGH", 6)
+    @tag("exhaustive")
     def test_confirmation_says_that_a_search_was_limited(self):
         jobs = died_of(*["down"] * 9)
         for query, most in (("q=down", 4), ("queue=emails", 6)):

@@ -80,7 +80,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
     def test_links_keep_the_script_prefix(self):
         set_script_prefix("/shop/")
         self.addCleanup(set_script_prefix, "/")
-        self.assertContains(self.client.get(LETTERS), f'"/shop{JOB}change/"')
+        self.assertContains(self.client.get(LETTERS), f'"/shop{JOB}change/?_changelist=deadletter"')
 
     def test_retry_changes_only_its_database(self):
         response = self.answer(self.ask("retry", [self.letter], LETTERS))

@@ -85,7 +85,8 @@ class FailingTests(TestCase):
         self.assertEqual({job.pk for job in listed.context["cl"].result_list}, {j.pk for j in jobs})
         asked = {"action": "run_now", "index": 0, "select_across": 1}
         question = self.client.post(url, {**asked, "_selected_action": group.newest})
-        self.assertContains(question, "emails</span></td><td>ConnectionError<", count=2)
+        self.assertContains(question, "ConnectionError</dd>")
+        self.assertContains(question, "nobroker-arguments", count=2)
         self.client.post(url, {**dict(question.context["fields"])})
         self.assertEqual(Queue("emails").jobs.due().count(), 2)
 

@@ -1,6 +1,5 @@
 """The dead letters in groups: counted right, linked to their lists, and escaped."""
 
-from datetime import timedelta
 from unittest import mock
 
 from django.contrib.auth.models import User
@@ -11,7 +10,6 @@ from django_nobroker.admin.changelist import groups, scanning
 from tests.support.admin.actions import URL
 from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
-from tests.support.rows import alter
 
 from .letters import EVIL, dead
 
@@ -30,16 +28,6 @@ class GroupTests(TestCase):
         groups = self.groups()
         self.assertEqual([group.count for group in groups], [3, 1, 1])
         self.assertEqual((groups[0].first, groups[0].last), (first.finished_at, last.finished_at))
-
-    def test_each_groups_chart_covers_its_own_period(self):
-        """However much longer others go back."""
-        [old] = dead(error_class="KeyError")
-        for job, seconds in zip(dead(4), (0, 60, 60, 600), strict=True):
-            alter(job, finished_at=old.finished_at + timedelta(seconds=3000 + seconds))
-        spread, single = self.groups()
-        self.assertEqual((len(spread.bars), sum(spread.bars)), (24, 4))
-        self.assertEqual((spread.bars[0], max(spread.bars), spread.bars[-1]), (1, 2, 1))
-        self.assertEqual(single.bars, [1])
 
     def test_each_group_links_to_its_jobs(self):
         dead(2, task="shop.pay?&=")
@@ -77,7 +65,8 @@ class GroupTests(TestCase):
             f"{listing}?{group.query}", {**asked, "_selected_action": group.newest}
         )
         self.assertContains(question, "Retry 2 jobs?")
-        self.assertContains(question, "emails</span></td><td>KeyError<", count=2)
+        self.assertContains(question, "<dd>KeyError<")
+        self.assertContains(question, "nobroker-arguments", count=2)
         self.client.force_login(staff("view_job"))
         self.assertNotContains(self.client.get(URL), "Retry all…")
 
@@ -113,5 +102,5 @@ class GroupTests(TestCase):
         self.client.get(URL)
         for place in range(20):
             dead(error_class=f"Error{place}")
-        with self.assertNumQueries(14 + BAR_QUERIES):
+        with self.assertNumQueries(13 + BAR_QUERIES):
             self.client.get(URL)

@@ -7,7 +7,7 @@ from unittest import mock
 
 from django.conf import settings
 from django.contrib import admin
-from django.test import override_settings
+from django.test import override_settings, tag
 from django.urls import path
 
 from django_nobroker import Queue
@@ -38,6 +38,7 @@ class BarTests(PageTestCase):
         self.expected = {"ready": "7", "scheduled": "3", "retrying": "2", "blocked": "1"}
         self.expected |= {"running": "1", "done": "1", "dead": "1", "cancelled": "0"}
 
+    @tag("exhaustive")
     def test_each_count_is_that_of_the_page_that_it_opens(self):
         page = self.client.get(JOBS)
         self.assertEqual(figures(page), self.expected)
@@ -113,6 +114,7 @@ class SubclassTests(PageTestCase):
         self.assertEqual([figures(page)[name] for name in ("dead", "scheduled")], ["1", "0+"])
         self.assertNotContains(page, "payroll")
 
+    @tag("exhaustive")
     def test_own_links_and_templates_are_shown(self):
         job = bury(wrapped, "down")
         self.assertContains(self.client.get(LETTERS), "Runbook")

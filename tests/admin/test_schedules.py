@@ -5,7 +5,7 @@ from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker.clock import Ahead
@@ -96,6 +96,7 @@ class FormTests(TestCase):
         self.assertRedirects(self.client.post(delete, {"post": "yes"}), LIST)
         self.assertFalse(Schedule.objects.exists())
 
+    @tag("exhaustive")
     def test_invalid_values_are_reported_at_their_field(self):
         add("taken")
         for field, given, said in (

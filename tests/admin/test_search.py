@@ -6,7 +6,7 @@ from unittest import mock
 
 from django.contrib.auth.models import User
 from django.db import connection
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
@@ -71,6 +71,7 @@ class SearchCase(TestCase):
 
 class NameTests(SearchCase):
     @mock.patch.multiple(scanning, LOOKED_THROUGH=2, MASKED=2)
+    @tag("exhaustive")
     def test_number_of_a_subject_finds_a_job_of_any_age(self):
         [old] = dead(subject="auth.user:47110000")
         dead(3, subject="auth.user:147110000")
@@ -86,11 +87,13 @@ class NameTests(SearchCase):
     def test_last_part_of_a_subject_may_have_capitals_outside_ascii(self):
         self.assert_finds([ended(subject="customer:Özdemir")], "Özdemir")
 
+    @tag("exhaustive")
     def test_identifier_in_a_subject_matches_only_as_a_whole(self):
         job = ended(subject="files.report:sales.q17")
         self.assert_finds([job], "sales.q17", "report:sales.q17")
         self.assert_finds([], "q17")
 
+    @tag("exhaustive")
     def test_task_is_found_by_whole_parts_of_its_path(self):
         job = ended(task="shop.tasks.send_mail")
         ended(task="shop.tasks.resend_mail")
@@ -106,6 +109,7 @@ class NameTests(SearchCase):
 
 
 class AttemptTests(SearchCase):
+    @tag("exhaustive")
     def test_recovered_job_is_found_by_the_error_of_any_attempt(self):
         job = ended(Failure("smtplib.Busy", "Try later"), wrapped("No route"), Failure("X", "last"))
         ended(Failure("X", "other"))
@@ -189,6 +193,7 @@ class WordTests(SearchCase):
         self.assert_lists([other, job], "#47110000")
         self.assert_lists([], "refund lee", '""', "( , )")
 
+    @tag("exhaustive")
     def test_commands_search_only_for_the_whole_text(self):
         job = self.call("Ann Lee", state="dead")
         for text in ("lee ann", "send_invoice lee", f"job {job}", f"#{job}"):
@@ -196,11 +201,13 @@ class WordTests(SearchCase):
             for verb in ("list", "dlq"):
                 self.assertEqual(as_json(verb, "--search", text), [])
 
+    @tag("exhaustive")
     def test_quotes_make_a_phrase_unless_they_are_left_open(self):
         first, second = self.call("Dr Ann O'Lee"), self.call("O'Lee, Ann, Dr")
         self.assert_lists([first], '"dr ann"', "'dr ann' o'lee", "“dr ann”")
         self.assert_lists([second, first], '"dr ann', "'dr ann")
 
+    @tag("exhaustive")
     def test_id_matches_only_as_the_whole_text(self):
         job = self.call()
         mention = self.call("job", job)
@@ -209,12 +216,14 @@ class WordTests(SearchCase):
         self.assert_lists([mention], f"send_invoice {job}")
 
     @mock.patch.multiple(scanning, LOOKED_THROUGH=2, MASKED=2)
+    @tag("exhaustive")
     def test_subject_among_words_finds_a_job_of_any_age(self):
         job = self.call("Ann", subject="auth.user:4711")
         self.call(task="shop.refund", subject="auth.user:4711")
         dead(3)
         self.assert_lists([job], "send_invoice 4711", "4711 ann", "send_invoice user 4711")
 
+    @tag("exhaustive")
     def test_part_of_a_name_is_offered_but_does_not_match(self):
         self.call(503)
         for text, offer in (("invoice 503", "send_invoice+503"), ("send invoice", "send_invoice")):
@@ -246,7 +255,7 @@ class WordTests(SearchCase):
             page = self.client.post(f"{JOBS}?q={job.pk}", data)
             self.assertContains(page, "Matched by its job ID", count=1)
             self.assertContains(page, "auth.user:other")
-            self.assertContains(page, "nobroker-call", count=rows)
+            self.assertContains(page, "nobroker-arguments", count=rows)
         self.assertContains(page, "<strong>default</strong>: 41<")
 
     def test_no_word_confirms_a_guess_at_a_secret(self):

@@ -7,6 +7,7 @@ from unittest import mock
 
 from django.contrib.auth.models import User
 from django.db import connection
+from django.test import tag
 
 from django_nobroker import task
 from django_nobroker.admin.changelist import scanning
@@ -87,7 +88,7 @@ class CustomerTests(PageTestCase):
         self.assertContains(page, "The search failed")
         self.assertEqual(self.listed(page), set())
         data = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": job}
-        self.assertNotContains(self.client.post(f"{JOBS}?q=1", data, follow=True), "I’m sure")
+        self.assertNotContains(self.client.post(f"{JOBS}?q=1", data, follow=True), "take me back")
 
     def test_part_of_a_date_or_time_is_no_number(self):
         call("2026-12-31 12:12:12", "31/12/2026", "12/31/2026", "2026/12/31", "31.12.2026")
@@ -178,6 +179,7 @@ class CustomerTests(PageTestCase):
         call(42, "client", subject="crm.client:7")
         self.assert_finds([own], "client 42", "client_id 42", "timeout 42")
 
+    @tag("exhaustive")
     def test_quotes_match_any_part_and_are_offered_if_nothing_is_found(self):
         job = call(1987654320, "joann@example.com")
         for text in ("98765432", "charge ann@example.com"):
@@ -191,6 +193,7 @@ class CustomerTests(PageTestCase):
         job = call(1987654320)
         self.assertEqual([row["id"] for row in as_json("list", "--search", "98765432")], [job])
 
+    @tag("exhaustive")
     def test_typed_text_is_no_pattern(self):
         call("1a2 12 112")
         for sign in [*".*+?|^$[]{}%_&~#", "[a]", "{2}", ".*", "é", "😀"]:
@@ -206,6 +209,7 @@ class CustomerTests(PageTestCase):
             self.assertEqual(self.found(guess, with_secrets=True), {job}, guess)
         self.assertEqual(self.found("client 42"), {job})
 
+    @tag("exhaustive")
     def test_each_documented_search_lists_one_of_many_similar_customers(self):
         random = Random(1)
         keys, addresses = [str(random.randrange(10, 99))], ["ann@example.com"]

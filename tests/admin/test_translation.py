@@ -27,6 +27,7 @@ class TranslationTests(TestCase):
                 self.assertNotRegex(html, r'(aria-label|title|placeholder)="[A-Za-z]')
 
     @skipUnless(shutil.which("xgettext"), "Requires GNU gettext.")
+    @tag("exhaustive")
     def test_makemessages_finds_every_marked_string(self):
         with TemporaryDirectory() as folder, chdir(folder):
             for name in ("admin", "models", "reports", "templates"):

@@ -2,12 +2,14 @@
 
 import re
 from html import unescape
+from unittest import mock
 
 from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue
+from django_nobroker.admin import DeadLetterAdmin
 from tests.support.admin.jobs import page
 
 from .letters import EVIL, dead
@@ -51,12 +53,20 @@ class WayBackTests(TestCase):
                 shown = self.client.post(addresses[name], {"confirmed": "yes"}, follow=True)
                 self.assertEqual(self.back(shown), url)
 
-    def test_discard_redirects_to_the_filtered_list(self):
-        [job] = dead()
-        url = f"{LETTERS}?queue=emails"
-        actions = {act.name: url for act, url in self.opened(url, job).context["actions"]}
-        gone = self.client.post(actions["discard"], {"confirmed": "yes"})
-        self.assertRedirects(gone, url)
+    def test_discard_redirects_to_the_list_even_if_the_job_is_already_gone(self):
+        for url in (f"{LETTERS}?queue=emails", LETTERS):
+            [job] = dead()
+            actions = {act.name: url for act, url in self.opened(url, job).context["actions"]}
+            for _ in range(2):
+                gone = self.client.post(actions["discard"], {"confirmed": "yes"})
+                self.assertRedirects(gone, url)
+
+    @mock.patch.object(DeadLetterAdmin, "list_per_page", 2)
+    def test_emptied_page_shows_the_last_one_with_the_same_filters(self):
+        dead(queue="other")
+        jobs = dead(4)
+        shown = self.client.get(f"{LETTERS}?queue=emails&p=3")
+        self.assertCountEqual(shown.context["cl"].result_list, jobs[:2])
 
     def test_back_link_defaults_to_the_job_list(self):
         [job] = dead()

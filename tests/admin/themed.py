@@ -67,6 +67,7 @@ def pages(letter):
         (f"{job}payload/", "Payload as JSON"),
         (f"{job}history/",),
         ("deadletter/", "Retry all 3", "By cause", 'x-model="action"'),
+        ("deadletter/", 'form="nobroker-row-retry"', 'id="nobroker-row-retry"'),
         ("deadletter/groups/", "ValueError", "Retry all"),
         ("queuecontrol/", "emails", "Pause"),
         ("queuecontrol/emails/change/", "Last hour", 'history/">History<'),

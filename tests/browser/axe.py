@@ -7,11 +7,12 @@ NOT_OURS = (
     # Django's label is a picture whose text says "Search"; axe does not count that as visible.
     "label-title-only: #searchbar",
 )
-# Of each grave fault: its rule, where it is, and what to do. Style sheets are not loaded anew: axe
+# Of each fault: its rule, where it is, and what to do. Style sheets are not loaded anew: axe
 # looks for what they import beside the page.
 RUN = """
 async () => (await axe.run(document, {resultTypes: ["violations"], preload: false})).violations
-    .filter(fault => ["serious", "critical"].includes(fault.impact))
+    .filter(fault => ["serious", "critical"].includes(fault.impact)
+        || fault.tags.some(tag => /^wcag21?aa?$/.test(tag)))
     .flatMap(fault => fault.nodes.map(
         node => `${fault.id}: ${node.target.join(" ")}: ${node.failureSummary}`))
 """
@@ -25,5 +26,5 @@ def script():
 
 
 def faults(page):
-    """Return the serious and critical faults of a page that has the script."""
+    """Return the faults that are serious or break WCAG 2.1 AA. The page must have the script."""
     return [fault for fault in page.evaluate(RUN) if not fault.startswith(NOT_OURS)]

@@ -12,17 +12,22 @@ FOLDER = DOCS / "how-to" / "images"
 COLOURS = 256
 # Screens that are tested, but not shown in the documentation.
 UNUSED = (
+    "action-log",
+    "batches",
     "blocked",
-    "dead-letters",
     "failing",
     "graph",
+    "keys",
     "new-schedule",
+    "queue",
+    "queues",
     "schedule",
     "schedules",
     "tasks",
+    "workers",
 )
-# Screens whose charts are below the first screenful.
-TALL = ("task",)
+# Screens whose charts or buttons are below the first screenful.
+TALL = ("retry", "task")
 
 
 class Pictures:

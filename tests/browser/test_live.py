@@ -51,7 +51,7 @@ class LiveTests(BrowserTestCase):
         self.mail.enqueue("newer")
         self.see(page.locator(".field-shown_state")).to_have_text("Running 70%")
         page.locator("button[name=index]").click()
-        page.get_by_role("button", name="Yes, I’m sure").click()
+        page.get_by_role("button", name="Cancel the job").click()
         self.see(page.get_by_text("The job was cancelled.")).to_be_visible()
         self.assertEqual(Job.objects.get(state="cancelled"), self.job)
 

@@ -15,7 +15,7 @@ from tests.gates.base import admit
 
 from . import axe, night
 from .pictures import Pictures
-from .stage import PHONE, BrowserTestCase, root
+from .stage import DESK, PHONE, BrowserTestCase, root
 
 ADDRESSES = {
     "workers": ("workerprocess_changelist",),
@@ -119,15 +119,16 @@ class ScreenTests(BrowserTestCase):
         self.go("deadletter_groups")
         row = self.page.get_by_role("row").filter(has_text="503 Service Unavailable")
         row.get_by_role("button", name="Retry all").click()
-        self.see(self.page.get_by_role("button", name="Yes, I’m sure")).to_be_visible()
+        self.see(self.page.get_by_role("button", name="Retry 38 jobs")).to_be_visible()
 
     @skipIf(django.VERSION < (6, 0), "Django 5.2 itself does not underline links within text.")
-    def test_no_screen_has_a_serious_accessibility_fault(self):
+    def test_no_screen_has_an_accessibility_fault(self):
         pictures = Pictures()
-        for theme in ("light", "dark"):
+        for theme, size in (("light", DESK), ("dark", DESK), ("dark", PHONE)):
+            self.page.set_viewport_size(size)
             self.page.emulate_media(color_scheme=theme)
             for name, show in self.screens().items():
-                with self.subTest(screen=name, theme=theme):
+                with self.subTest(screen=name, theme=theme, **size):
                     # Anew for each theme: colours change slowly in a page that is open.
                     show()
                     if theme == "light":

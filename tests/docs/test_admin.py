@@ -17,7 +17,8 @@ class AdminPageTests(SimpleTestCase):
             for model in apps.get_app_config("nobroker").get_models()
             for codename, _ in model._meta.permissions
         }
-        self.assertEqual(set(page(PAGE).first_cells), {*own, "nobroker.view_job"})
+        described = {cell for cell in page(PAGE).first_cells if cell.startswith("nobroker.")}
+        self.assertEqual(described, {*own, "nobroker.view_job"})
 
     def test_page_states_the_scan_limit(self):
         self.assertIn(f"the newest {scanning.LOOKED_THROUGH:,} jobs", page(PAGE).text)

@@ -12,6 +12,16 @@ JOBS, LETTERS = "/admin/nobroker/job/", "/admin/nobroker/deadletter/"
 CAUSES, RETRIES = f"{LETTERS}groups/", f"{JOBS}failing/"
 
 
+def row_buttons(page):
+    """Return what the button in each row of a list posts, by its action and its job's ID."""
+    posts = {}
+    for owner, name, value in re.findall(r' form="(.*?)" name="(.*?)" value="(.*?)"', page.text):
+        form = re.search(f'<form method="post" id="{owner}">.*?</form>', page.text)[0]
+        data = dict(re.findall(r'name="(.*?)" value="(.*?)"', form)) | {name: value}
+        posts[data["action"], int(value.partition("_")[0])] = data
+    return posts
+
+
 class PageTestCase(TestCase):
     """Starts as a superuser."""
 
@@ -40,7 +50,7 @@ class PageTestCase(TestCase):
         return self.client.post(url, {name: unescape(text) for name, text in fields}, follow=True)
 
     def confirm(self, question):
-        return self.press(question, "Yes, I’m sure")
+        return self.press(question, "No, take me back")
 
     def listed(self, page):
         return {job.pk for job in page.context["cl"].result_list}

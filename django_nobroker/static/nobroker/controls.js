@@ -32,6 +32,13 @@
         }
     });
 
+    // If the list reloads between the two clicks, the second would hit another job's button.
+    document.addEventListener('click', event => {
+        if (event.detail > 1 && event.target.closest('.nobroker-row-buttons')) {
+            event.preventDefault();
+        }
+    });
+
     // A confirmation is the answer to a POST, which Back cannot load again. So its entry in the
     // history becomes the page before it, once its own URLs no longer depend on the address.
     const form = document.querySelector('form[data-history]');
