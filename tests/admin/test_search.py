@@ -256,7 +256,8 @@ class WordTests(SearchCase):
             self.assertContains(page, "Matched by its job ID", count=1)
             self.assertContains(page, "auth.user:other")
             self.assertContains(page, "nobroker-arguments", count=rows)
-        self.assertContains(page, "<strong>default</strong>: 41<")
+        self.assertContains(page, "<dd>default<")
+        self.assertContains(page, " 41 jobs</button>")
 
     def test_no_word_confirms_a_guess_at_a_secret(self):
         job = ended(
