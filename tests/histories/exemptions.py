@@ -7,6 +7,7 @@ arguments of its promise, and returns whether the fault explains the breach. The
 from collections import defaultdict
 
 from . import promises
+from .project import PERIOD
 
 EXEMPTIONS = defaultdict(list)
 
@@ -69,4 +70,69 @@ def throttle_misses_cancelled_job(ledger, run):
     return any(
         other.is_open and other.is_revoked and other.started_at < ledger.controlled_at[task]
         for other in ledger.runs_at(task)
+    )
+
+
+@exempts_from(promises.key_is_not_overfilled)
+@exempts_from(promises.throttle_is_not_exceeded)
+def late_success_frees_keys_of_second_run(ledger, run):
+    """A worker's late success ends a job that was leased again, and so frees its keys.
+
+    The next job overlaps only with that second run, which a lost lease allows anyway.
+    """
+    keys = [key for key in run.job.options.keys if key in ledger.capacities]
+    return any(
+        other.is_open and not other.has_lease and other.job.reached["done"]
+        for key in keys
+        for other in ledger.runs_at(key)
+        if other.expires_at > ledger.now
+    )
+
+
+@exempts_from(promises.job_waits_only_for_a_reason)
+def rate_counts_deleted_job_from_its_deletion(ledger, job):
+    """If a job is deleted before a round has seen its start, that start counts as happening then.
+
+    The rate errs on the safe side, for one period.
+    """
+    since = ledger.now - PERIOD - promises.REACTION
+    return any(
+        run.job.is_deleted and run.job.changed_at > since
+        for key in job.options.rate
+        for run in ledger.runs_at(key)
+    )
+
+
+@exempts_from(promises.job_is_cancelled_only_for_a_reason)
+def duplicate_outlives_its_survivor(ledger, job, request):
+    """A job is enqueued after a duplicate whose survivor is deleted, so its outcome is unknown.
+
+    The job is cancelled with a warning, rather than run without its parent. A retry runs it.
+    """
+    survivors = [parent.survivor() for parent in job.parents if parent.is_merged]
+    return job.row.error == "DependencyCancelled" and any(
+        survivor.is_deleted and survivor.changed_at < job.created_at for survivor in survivors
+    )
+
+
+@exempts_from(promises.message_is_stored_while_its_job_may_run)
+def restart_drops_message_of_job_left_out(ledger, request):
+    """A restart deletes the checkpoints even of a job that stays behind its cancelled parent.
+
+    The operator has asked for that, and such a job hasn't started, so no step is repeated.
+    """
+    left = [job for job in request.jobs if job.state == "cancelled"]
+    return request.verb == "restart" and any(job.messages for job in left)
+
+
+@exempts_from(promises.job_is_cancelled_only_for_a_reason)
+def parent_is_discarded_just_after_its_success(ledger, job, request):
+    """A parent that is deleted whatever its state counts as discarded until a round has seen it.
+
+    The same request would have cancelled the dependant a moment earlier.
+    """
+    return job.row.error == "DependencyCancelled" and any(
+        promises.was_deleted_unseen(ledger, parent, job) and parent.deleted_by.verb == "delete"
+        for parent in job.awaited()
+        if parent.state == "done"
     )

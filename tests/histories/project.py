@@ -1,5 +1,6 @@
 """The project in which histories take place. All durations are in seconds."""
 
+import math
 from dataclasses import dataclass
 
 from django.dispatch import Signal
@@ -16,7 +17,7 @@ MAX_ATTEMPTS = 2
 SETTINGS = {
     "VISIBILITY_TIMEOUT": LEASE,
     "MAX_ATTEMPTS": MAX_ATTEMPTS,
-    "BACKOFF": {"base": BACKOFF, "factor": 1, "jitter": 0},
+    "BACKOFF": {"base": BACKOFF, "factor": 2, "jitter": 0},
     "KEEP_DONE": KEEP_DONE,
     "QUEUES": {"shop-b": {"KEEP_DEAD": KEEP_DEAD}},
 }
@@ -54,11 +55,11 @@ POLICIES = {
     "charge": {},
     "mail": {
         "max_attempts": 3,
-        "backoff": {"base": 2 * BACKOFF, "factor": 1, "jitter": 0},
+        "backoff": {"base": 2 * BACKOFF, "factor": 2, "jitter": 0},
         "dead_on": LookupError,
         "on_dead": alert,
     },
-    "book": {"atomic": True, "retry_on": ConnectionError},
+    "book": {"atomic": True, "retry_on": ConnectionError, "expires": 400},
 }
 
 
@@ -125,3 +126,7 @@ class Options:
     @property
     def allowed_attempts(self):
         return self.max_attempts or self.policy.get("max_attempts", MAX_ATTEMPTS)
+
+    @property
+    def expires_after(self):
+        return self.expires or self.policy.get("expires", math.inf)

@@ -18,8 +18,10 @@ FEATURES = (*OPTIONS, *ACTIONS)
 USUAL_SHARE = 0.3
 SHARES = {
     **dict.fromkeys(["enqueue", "wait", "lease", "ack", "work", "drain", "resume", "undo"], 1),
-    **dict.fromkeys(["task", "outcomes", "nack", "after"], 0.7),
-    **dict.fromkeys(["limit", "unique", "cancel_group", "retry", "discard", "pause"], 0.5),
+    **dict.fromkeys(["task", "outcomes", "nack", "after", "retry_batch", "skip_batch"], 0.7),
+    **dict.fromkeys(
+        ["limit", "unique", "cancel_group", "retry", "discard", "pause", "throttle"], 0.5
+    ),
     **dict.fromkeys(["max_attempts", "enqueue_by_hand", "edit_payload", "purge"], 0.15),
 }
 

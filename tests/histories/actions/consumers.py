@@ -4,7 +4,7 @@ from django_nobroker import LeaseLost, Queue
 from django_nobroker.testing import run_due
 from tests.histories import project
 from tests.histories.ledger import UNFINISHED, Moment
-from tests.histories.project import BACKOFF, DAY, HOOKS, LEASE, PERIOD, QUEUES
+from tests.histories.project import DAY, HOOKS, LEASE, PERIOD, QUEUES
 from tests.histories.promises import may_wait
 
 from . import controls, handlers, operator, site
@@ -27,13 +27,14 @@ def _a_lease(dice):
     needs=jobs_in(*UNFINISHED),
     weight=3,
     queue=a_queue("ready"),
-    count=[1, 1, 3],
+    count=[1, 1, 2, 3],
     seconds=[DAY, DAY, 30],
 )
 def lease(history, queue=QUEUES[0], count=1, seconds=DAY):
     ledger = history.ledger
     polled_at = ledger.now
     jobs = history.queues[queue].lease(count, visibility_timeout=seconds)
+    ledger.check(Moment.LEASE, jobs, count)
     ledger.observe()
     return [ledger.start(job, seconds, is_manual=True, polled_at=polled_at) for job in jobs]
 
@@ -49,7 +50,7 @@ def ack(history, who=None):
 def nack(history, who=None, delay=None):
     for run in history.ledger.manual_runs(who):
         _reply(history, run, Queue.nack, delay=delay)
-        history.ledger.fail(run, BACKOFF if delay is None else delay)
+        history.ledger.fail(run, run.job.backoff() if delay is None else delay)
 
 
 @action("Queue.extend", needs=_has_leases, who=_a_lease)

@@ -9,7 +9,6 @@ from django.db import transaction
 from django_nobroker import Reject, Retry, Snooze
 from django_nobroker.exceptions import MessageTimeout
 from tests.histories.ledger import Moment, Window
-from tests.histories.project import SETTINGS
 
 MESSAGE = "approval"
 SLEEP = 50
@@ -83,8 +82,8 @@ def fail(ledger, run, error):
     policy = run.job.options.policy
     is_retried = issubclass(error, policy.get("retry_on", Exception))
     is_fatal = issubclass(error, policy.get("dead_on", ()))
-    backoff = policy.get("backoff", SETTINGS["BACKOFF"])
-    ledger.fail(run, backoff["base"], is_final=is_fatal or not is_retried)
+    backoff = run.job.backoff(policy.get("backoff"))
+    ledger.fail(run, backoff, is_final=is_fatal or not is_retried)
     raise error
 
 

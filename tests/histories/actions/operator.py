@@ -161,7 +161,11 @@ def requeue_dead(history, queue=QUEUES[0]):
 
 
 @action(
-    "Batch.retry", needs=_has_batches, name=_a_batch, cancelled=[False, True], keep_times=SOMETIMES
+    "Batch.retry",
+    needs=_has_batches,
+    name=_a_batch,
+    cancelled=[False, True, True],
+    keep_times=[False, True],
 )
 def retry_batch(history, name, cancelled=False, keep_times=False):
     ledger = history.ledger
@@ -169,7 +173,7 @@ def retry_batch(history, name, cancelled=False, keep_times=False):
         return
     batch, members = ledger.batches[name]
     states = FAILED if cancelled else ("dead",)
-    jobs = [job for job in ledger.find(*states, who=name) if not job.is_skipped]
+    jobs = [job for job in ledger.find(*states, who=name) if name not in job.skipped_in]
     count = batch.retry(cancelled=cancelled, keep_times=keep_times)
     ledger.skip([job for job in members if job.is_deleted])
     followers = _followers(ledger, members)
@@ -282,7 +286,7 @@ def purge(history, queue=QUEUES[0], state=None):
         ledger.observe(Request("delete", ledger.find(who=queue), count=Queue(queue).purge()))
     elif jobs := ledger.find(state, who=queue):
         count = nobroker("purge", queue, f"--state={state}", "--yes")["deleted"]
-        ledger.observe(Request("delete", jobs, count=count))
+        ledger.observe(Request("compact" if state == "done" else "delete", jobs, count=count))
 
 
 @action(

@@ -27,6 +27,9 @@ def _some_parents(dice):
     batches = list(dice.ledger.batches)
     if batches and dice.random() < 0.3:
         return (batches[-1],)
+    duplicates = [job.name for job in dice.ledger.find() if job.is_merged]
+    if duplicates and dice.random() < 0.3:
+        return (dice.choice(duplicates),)
     recent = [job.name for job in dice.ledger.find()][-6:]
     return tuple(dice.sample(recent, min(len(recent), dice.choice([1, 1, 2]))))
 
@@ -174,7 +177,7 @@ def enqueue_by_hand(history, name, queue, priority=0, delay=0):
 def send(history, who, value):
     ledger = history.ledger
     survivors = dict.fromkeys(job.survivor() for job in ledger.find(who=who))
-    recipients = [job for job in survivors if _takes_messages(job) and not job.messages]
+    recipients = [job for job in survivors if job.takes_messages and not job.messages]
     count = django_nobroker.send(queryset(ledger, who), MESSAGE, value)
     for job in recipients:
         job.deliver({value}, ledger.now)
@@ -185,14 +188,10 @@ def send(history, who, value):
 @action("nobroker send", needs=jobs_in(*FAILED), who=a_job(*FAILED), value=_a_text)
 def replace_message(history, who, value):
     for job in history.ledger.find(*FAILED, who=who):
-        if _takes_messages(job):
+        if job.takes_messages:
             nobroker("send", str(job.pk), MESSAGE, json.dumps(value), "--replace")
             job.messages.clear()
             job.deliver({value}, history.ledger.now)
-
-
-def _takes_messages(job):
-    return not (job.state == "done" or job.is_deleted or job.is_merged)
 
 
 @action(weight=3, seconds=[3, 3, 15, 35, 35, 35, 100, 250, KEEP_DONE + 60])
