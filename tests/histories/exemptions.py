@@ -91,15 +91,15 @@ def late_success_frees_keys_of_second_run(ledger, run):
 
 @exempts_from(promises.job_waits_only_for_a_reason)
 def rate_counts_deleted_job_from_its_deletion(ledger, job):
-    """If a job is deleted before a round has seen its start, that start counts as happening then.
+    """A job that runs or is edited, and is deleted before the next round, counts as a start then.
 
     The rate errs on the safe side, for one period.
     """
     since = ledger.now - PERIOD - promises.REACTION
     return any(
-        run.job.is_deleted and run.job.changed_at > since
-        for key in job.options.rate
-        for run in ledger.runs_at(key)
+        other.is_deleted and other.changed_at > since and not other.is_untouched
+        for other in ledger.jobs.values()
+        if set(other.options.rate) & set(job.options.rate)
     )
 
 
@@ -136,3 +136,12 @@ def parent_is_discarded_just_after_its_success(ledger, job, request):
         for parent in job.awaited()
         if parent.state == "done"
     )
+
+
+@exempts_from(promises.higher_priority_starts_first)
+def admitted_job_keeps_slot_at_lower_priority(ledger, run):
+    """A job whose priority is lowered after it got its slots may not give way to a new job.
+
+    That job waits for one run.
+    """
+    return bool(run.job.options.slots) and run.job.priority < run.job.options.priority
