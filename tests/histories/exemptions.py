@@ -145,3 +145,16 @@ def admitted_job_keeps_slot_at_lower_priority(ledger, run):
     That job waits for one run.
     """
     return bool(run.job.options.slots) and run.job.priority < run.job.options.priority
+
+
+@exempts_from(promises.waiting_job_is_due_at_the_time_asked_for)
+def at_most_counts_from_late_duplicate(ledger, job):
+    """An older duplicate that reaches its key late replaces the survivor's time for `at_most`.
+
+    The job still runs within `at_most` of that duplicate's enqueue.
+    """
+    if job.options.unique != "at_most" or job.runs or job.row.due_at < job.due.latest:
+        return False
+    duplicates = [other for other in ledger.jobs.values() if job in other.stand_ins()[1:]]
+    # It has waited for a parent, or was cancelled and retried.
+    return any(other.parents or other.reached["ready"] for other in duplicates)
