@@ -20,7 +20,8 @@ class Command(Verb):
 
     help = (
         "Assigns a copied database to this ENVIRONMENT, so that workers run jobs in it. Cancels "
-        "unfinished jobs and pauses periodic jobs that were created in the admin."
+        "unfinished jobs and pauses periodic jobs that were created in the admin or with "
+        "schedule()."
     )
 
     def add_options(self, parser: ArgumentParser) -> None:
