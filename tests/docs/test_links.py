@@ -7,7 +7,12 @@ from .pages import DOCS, ROOT, page, pages
 
 class LinkTests(SimpleTestCase):
     def test_links_within_the_repository_resolve(self):
-        guides = ("CONTRIBUTING.md", "ARCHITECTURE.md", "tests/README.md")
+        guides = (
+            "CONTRIBUTING.md",
+            "ARCHITECTURE.md",
+            "django_nobroker/transitions/gates/README.md",
+            "tests/README.md",
+        )
         for source in [*pages(), *map(page, guides)]:
             for link in source.links:
                 if "://" in link:

@@ -1,4 +1,4 @@
-"""The worked example in ARCHITECTURE.md shows the real rows."""
+"""The worked example in the gates' README.md shows the real rows."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.support.work import Quiet
 
 from .base import GatesMixin, admit, free_worker
 
-PAGE = Path(__file__).parents[2] / "ARCHITECTURE.md"
+PAGE = Path(__file__).parents[2] / "django_nobroker/transitions/gates/README.md"
 
 
 def cells():
@@ -27,7 +27,7 @@ def cells():
 
 class ExampleTests(Quiet, GatesMixin, TestCase):
     def test_table_shows_the_rows_after_each_step(self):
-        text = PAGE.read_text(encoding="utf-8").partition("### Three jobs")[2]
+        text = PAGE.read_text(encoding="utf-8")
         code = re.search(r"```python\n(.*?)```", text, re.DOTALL)[1]
         table = re.findall(r"^\| (\d\..*)\|$", text.replace("`", ""), re.MULTILINE)
         mail, leased = Queue("mail"), []
