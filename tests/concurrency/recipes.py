@@ -62,7 +62,7 @@ def container():
 
 def hourly():
     enter_project()
-    command = re.search("`(nobroker_work .*?)`", HOSTING.section("Databases that sleep"))[1]
+    command = re.search("`(nobroker_work .*?)`", HOSTING.section("Start the worker from cron"))[1]
     os.execv(sys.executable, [sys.executable, "manage.py", *command.split()])
 
 

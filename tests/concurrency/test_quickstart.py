@@ -108,7 +108,7 @@ print(list(Job.objects.values_list("state", "attempts")))
 @skipUnless(SUPPORTED, "needs Django's task framework")
 @skipUnless(os.path.exists("/proc/self/task"), "finds the worker's processes in /proc")
 class ProcfileTests(ProcessTestCase):
-    """The README's code in a new project on SQLite, run by the deploy guide's Procfile."""
+    """The README's code in a new project on SQLite, run by the hosting guide's Procfile."""
 
     def setUp(self):
         super().setUp()
@@ -118,7 +118,7 @@ class ProcfileTests(ProcessTestCase):
         self.append("mysite.mail", SLOW_MAIL)
         for block in page("README.md").of("python"):
             self.append(block.file, block.text)
-        texts = [block.text for block in page("docs/how-to/deploy.md").blocks]
+        texts = [block.text for block in page("docs/how-to/hosting.md").blocks]
         [procfile] = [text for text in texts if text.startswith("# Procfile")]
         self.procfile = dict(re.findall(r"^(\w+): python manage\.py (.*)", procfile, re.MULTILINE))
 

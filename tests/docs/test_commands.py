@@ -35,9 +35,10 @@ def own_verbs():
 
 
 def options_in(text):
-    """Return the options with which the rows of tables and the items of lists start."""
-    starts = re.findall(r"^\| (.*?) \||^- (`-.*?):", text, re.MULTILINE)
-    return {option for start in starts for option in re.findall(r"`(--?[a-z-]+)`", "".join(start))}
+    """Return the options that start table rows and list items, or else all options in the text."""
+    if starts := re.findall(r"^\| (.*?) \||^- (`-.*?):", text, re.MULTILINE):
+        text = " ".join(cell + item for cell, item in starts)
+    return set(re.findall(r"`(--?[a-z-]+)`", text))
 
 
 def parser_of(name):

@@ -1,4 +1,4 @@
-"""The commands of the guide to incidents have the effects that it describes."""
+"""The commands of the guide to incidents, and those that it links to, have their effects."""
 
 import re
 import shlex
@@ -53,6 +53,13 @@ def inline_command(heading, **values):
 def follow(heading):
     for arguments in commands(heading):
         nobroker(*arguments)
+
+
+def follow_reference(verb):
+    """Run the example of a verb in the reference of commands."""
+    text = page("docs/reference/commands.md").text
+    [line] = re.findall(rf"\$ python3 manage.py nobroker ({verb} .*)", text)
+    nobroker(*shlex.split(line))
 
 
 class IncidentGuideTests(Quiet, TestCase):
@@ -112,7 +119,7 @@ class IncidentGuideTests(Quiet, TestCase):
         self.assertEqual(Job.objects.delayed().count(), 2)
 
     def test_task_runs_by_hand(self):
-        follow("Run a task by hand")
+        follow_reference("enqueue")
         self.assertEqual(run_due().succeeded, 1)
 
     def test_nothing_runs_in_a_paused_queue(self):
@@ -144,5 +151,5 @@ class IncidentGuideTests(Quiet, TestCase):
         kept = [self.charge.using(queue_name="reports").enqueue().id]
         run_due()
         kept.append(self.report.enqueue().id)
-        follow("Shrink the table")
+        follow_reference("purge")
         self.assertCountEqual([str(job.pk) for job in Job.objects.all()], kept)
