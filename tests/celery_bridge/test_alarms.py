@@ -5,7 +5,7 @@ from datetime import timedelta
 from unittest import mock
 
 from django.db import OperationalError, connection, transaction
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, task, transitions
 from django_nobroker.models import Attempt, Minute, TaskInterval
@@ -83,9 +83,11 @@ class OutageTests(BridgeMixin, Quiet, TestCase):
                 self.assertEqual(failing(), [])
                 Job.objects.all().cancel()
 
+    @tag("exhaustive")
     def test_task(self):
         self.assert_told_apart(mail.module_path, mail.enqueue)
 
+    @tag("exhaustive")
     def test_handler(self):
         path = f"{__name__}.handle"
         self.assert_told_apart(path, Queue("mail").enqueue, QUEUES={"mail": {"HANDLER": path}})
@@ -95,6 +97,7 @@ class OutageTests(BridgeMixin, Quiet, TestCase):
         send = self.app.task(name="send", shared=False, **options)(call)
         self.assert_told_apart("send", send.delay)
 
+    @tag("exhaustive")
     def test_http_worker(self):
         def post(path, **body):
             url, headers = f"/jobs/v1/{path}", {"Authorization": "Bearer node"}
@@ -185,6 +188,7 @@ class CarriedFailureTests(BridgeMixin, Quiet, TestCase):
         self.assertEqual(job.metadata, full)
         self.assertEqual(metadata.earlier_failures(job.metadata_text).jobs, 1)
 
+    @tag("exhaustive")
     def test_retry_of_an_earlier_release_or_with_an_invalid_count(self):
         self.retry(OSError())
         for value in (None, "x", [1], [1e999, 0], [-5, "nan"], {"a": 1, "b": 2}):

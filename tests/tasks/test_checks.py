@@ -122,5 +122,6 @@ class WithoutBackportTests(TransactionTestCase):
     def test_package_works_without_the_backport(self):
         self.run_with("None")
 
+    @tag("exhaustive")
     def test_package_works_with_a_too_old_backport(self):
         self.run_with("types.SimpleNamespace(__version__='0.7.0')")

@@ -11,7 +11,7 @@ import uuid
 from unittest import skipUnless
 
 from django.contrib.auth.models import Group
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy
 
@@ -108,6 +108,7 @@ class TypeTests(Quiet, TestCase):
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class SizeTests(Quiet, TransactionTestCase):
+    @tag("exhaustive")
     def test_large_arguments_are_stored_whole_or_refused(self):
         sizes = (70_000, 1_000_000, 4_000_000)
         results = [samples.echo.enqueue("x" * size) for size in sizes]
@@ -127,6 +128,7 @@ class SizeTests(Quiet, TransactionTestCase):
         self.assertEqual((stats.dead, result.status), (1, TaskResultStatus.FAILED))
         self.assertIn("bytes of JSON", result.errors[0].traceback)
 
+    @tag("exhaustive")
     def test_an_error_of_any_size_is_cut(self):
         result = samples.fail.enqueue("x" * 8_000_000)
         Job.objects.update(max_attempts=1)

@@ -9,7 +9,7 @@ from itertools import pairwise
 from unittest import mock
 from zoneinfo import ZoneInfo
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 
 from django_nobroker import QueueError
 from django_nobroker.values.recurrence import (
@@ -138,6 +138,7 @@ class ClockChangeTests(SimpleTestCase):
             gaps = {later - slot for slot, later in pairwise(found)}
             self.assertEqual(gaps, {timedelta(minutes=15)})
 
+    @tag("exhaustive")
     def test_slots_match_a_simulated_clock(self):
         crons = ("30 2 * * *", "*/20 1-3 * * *", "0 */2 * * *", "15 * * * *", "5 0,3 1 * *")
         year = os.environ.get("PERIODIC_YEAR")
