@@ -9,6 +9,7 @@ from django.test import Client, tag
 from django_nobroker import Job, Queue, transitions
 from django_nobroker.admin import DeadLetterAdmin
 from django_nobroker.admin.changelist import actions
+from django_nobroker.admin.operations import RETRY
 from tests.support.admin.failures import add_letters
 from tests.support.admin_pages import CAUSES, LETTERS, PageTestCase, row_buttons
 from tests.support.ledger import LedgerMixin
@@ -84,6 +85,12 @@ class RowButtonTests(RowCase):
                 self.press_in_row(self.client.get(LETTERS), "retry", job)
                 self.assertNotIn("dead", self.states())
 
+    def test_refused_retry_says_why(self):
+        [job] = dead()
+        with mock.patch("django_nobroker.transitions.operate.make_ready", return_value=0):
+            answer = self.press_in_row(self.client.get(LETTERS), "retry", job)
+        self.assertContains(answer, RETRY.refusal)
+
     def test_retry_warns_of_a_paused_queue(self):
         [job] = dead()
         transitions.pause("default", "emails", by=EVIL)
@@ -147,16 +154,12 @@ class AccessTests(RowCase):
                 self.assertContains(self.press_in_row(self.page, action, self.job), text)
         self.assertEqual(self.states(), ["dead", "dead"])
 
-    def test_button_runs_the_action_that_replaces_ours(self):
-        dead()
-        given = []
+    def test_action_that_replaces_ours_has_no_button(self):
+        def discard(pages, request, jobs):
+            jobs.delete()
 
-        def retry(pages, request, jobs):
-            given.extend(jobs)
-
-        with mock.patch.object(DeadLetterAdmin, "actions", [*DeadLetterAdmin.actions, retry]):
-            self.press_in_row(self.client.get(LETTERS), "retry", self.job)
-        self.assertEqual((given, self.states()), ([self.job], ["dead", "dead"]))
+        with mock.patch.object(DeadLetterAdmin, "actions", [*DeadLetterAdmin.actions, discard]):
+            self.assertEqual([name for name, _ in row_buttons(self.client.get(LETTERS))], ["retry"])
 
     def test_button_works_with_the_columns_list_and_template_of_a_subclass(self):
         with mock.patch.multiple(

@@ -25,10 +25,12 @@
     // The browser would show only the answer to the second click, which finds nothing left to do.
     document.addEventListener('submit', event => {
         const form = event.target;
-        if (event.timeStamp - submitted.get(form) < DOUBLE_CLICK) {
+        // The buttons of all rows share a form.
+        const source = event.submitter?.name === 'row_button' ? event.submitter : form;
+        if (event.timeStamp - submitted.get(source) < DOUBLE_CLICK) {
             event.preventDefault();
         } else if (form.matches('.nobroker form[method=post]')) {
-            submitted.set(form, event.timeStamp);
+            submitted.set(source, event.timeStamp);
         }
     });
 
