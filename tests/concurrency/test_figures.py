@@ -166,7 +166,8 @@ class IncidentTests(ProcessTestCase):
 
     def assert_task_page(self, task, attempts):
         page, (done, failed, dead) = unescape(text(self.page(task))), counts(attempts)
-        rate, now = f"{failed / len(attempts):.1%}", Counter(self.outcomes(attempts).values())
+        rate = f"{failed / len(attempts):.1%}".replace(".0%", "%")
+        now = Counter(self.outcomes(attempts).values())
         self.assertIn(f"Done {done} Failed attempts {failed} Failure rate {rate}", page)
         self.assertIn(f"Jobs that died {dead} ", page)
         self.assertIn(f"Retrying {now['retried']} Blocked 0 Running 0 Dead {now['dead']} ", page)
