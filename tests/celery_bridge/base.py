@@ -1,3 +1,4 @@
+from contextlib import nullcontext
 from unittest import mock
 
 from celery import _state
@@ -38,6 +39,12 @@ class BridgeMixin:
         self.app = self.enterContext(mock.patch.object(project, "app", project.make_app(**config)))
         self.app.set_current()
         app._load.cache_clear()
+
+    def skip_celery_startup(self):
+        """Keep a worker with threads from setting up Celery's logging for this whole process."""
+        for adapter in adapters.registry.values():
+            serving = nullcontext(lambda: None)
+            self.enterContext(mock.patch.object(adapter, "serving", return_value=serving))
 
     def task(self, name):
         return self.app.tasks[name]

@@ -21,6 +21,7 @@ HUGE = "x " * (LONG // 2)
 class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
+        self.skip_celery_startup()
         self.runners = set()
         self.readers = set()
         learn = Redactor.learn
