@@ -50,7 +50,7 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         self.assertCountEqual(messages, ["OSError: 503", "OSError"])
 
     def test_celery_failure_is_masked_on_the_thread_of_its_job(self):
-        @self.app.task(name="index", shared=False)
+        @self.app.task(name="index", acks_late=False, shared=False)
         def index(text):
             self.raise_error(OSError("503"))
 
@@ -60,8 +60,14 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         self.assertEqual(Job.objects.get().state, "dead")
 
     def test_failure_of_a_handler_is_masked_on_the_thread_of_its_job(self):
-        for error, attempts in ((OSError("503"), 2), (OSError("503"), 1), (Reject("no"), 2)):
+        for error, attempts in ((OSError("503"), 2), (OSError("503"), 1), (Reject("no"), 1)):
             with self.subTest(error=error, attempts=attempts):
                 Queue(max_attempts=attempts).enqueue_many([LARGE, HUGE])
                 work(lambda job, error=error: self.raise_error(error))
                 self.assertEqual(self.readers, self.runners)
+
+    def test_job_that_a_crash_would_repeat_is_not_searched_before_it_is_saved(self):
+        Queue(max_attempts=2).enqueue_many([LARGE, HUGE])
+        with self.assertLogs("django_nobroker", "ERROR"):
+            work(lambda job: self.raise_error(Reject("no")))
+        self.assertEqual(self.readers, {"nobroker-completer"})
