@@ -116,6 +116,7 @@ class FindingTests(PageTestCase):
         self.assertEqual(page.context["findings"][0].finding.task, "shop.pay")
         self.assertContains(page, "No failures in the last hour.", count=4)
         self.assertContains(page, '<a class="button" ', count=1)
+        self.assertRegex(page.text, '<a class="button" [^>]+>Open dead letters')
 
     def test_page_of_a_failing_task_links_to_its_failed_jobs(self):
         job = bury(wrapped, "down", task="shop.pay")
@@ -134,6 +135,7 @@ class FindingTests(PageTestCase):
         self.assertIn("4 jobs died", failing.detail)
         labels = [button.label for button in failing.buttons]
         self.assertEqual(labels, ["Open dead letters", "Pause task"])
+        self.assertContains(page, 'nobroker-quiet">Pause task', count=1)
         self.assertContains(self.click(page, "Open dead letters"), "4 dead letters.")
 
     def test_failing_task_with_a_retry_offers_a_pause_and_links_to_its_dead_letters(self):
@@ -142,6 +144,7 @@ class FindingTests(PageTestCase):
         page = self.client.get(URL)
         [row] = page.context["findings"]
         self.assertEqual([button.label for button in row.buttons], ["Pause task"])
+        self.assertContains(page, 'class="button">Pause task', count=1)
         self.assertContains(self.click(page, "4 jobs died"), "4 dead letters.")
 
     def test_failing_task_does_not_name_dead_letters_that_are_hidden(self):

@@ -50,7 +50,7 @@ class PageTestCase(TestCase):
         return self.client.post(url, {name: unescape(text) for name, text in fields}, follow=True)
 
     def confirm(self, question):
-        return self.press(question, "No, take me back")
+        return self.press(question, 'type="submit"', "No, take me back")
 
     def listed(self, page):
         return {job.pk for job in page.context["cl"].result_list}
