@@ -30,10 +30,15 @@ def survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
     """Return the job that runs in the place of each of these that exists: itself, unless merged."""
     dialect, jobs = sql.dialect(connections[alias]), Job.objects.using(alias).all()
     found: dict[int, int] = {}
+    # By `merged_into`, so that the duplicates of one job share a query.
+    by_target: dict[int, int] = {}
     # The newest first: a debounced job is merged into the next, whose survivor is then known.
     for some in chunked(sorted(ids, reverse=True), CHUNK):
         for job in dialect.with_ids(jobs, some).only("state", "merged_into").order_by("-pk"):
-            found[job.pk] = found.get(job.merged_into or 0) or job.survivor().pk
+            target = job.merged_into or 0
+            found[job.pk] = found.get(target) or by_target.get(target) or job.survivor().pk
+            if found[job.pk] != job.pk:
+                by_target[target] = found[job.pk]
     return found
 
 
