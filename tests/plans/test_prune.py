@@ -6,6 +6,7 @@ from django.test import TestCase
 from django_nobroker import Queue, conf, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job
+from tests.plans.reading import explained
 from tests.support.statements import Fast
 from tests.support.work import states
 
@@ -64,6 +65,12 @@ class PruneTests(Fast, TestCase):
             with self.subTest(statement[:40]):
                 # By the other index every row that is done would be read for each batch.
                 self.assertIn(BY_ID, plan)
+
+    def test_prune_does_not_read_all_pending_tickets(self):
+        with explained(lambda connection, *query: query) as sent:
+            transitions.prune("default", conf.QueueOptions(keep_done=60), {})
+        [query] = [query for query in sent if "nobroker_ticket" in query[0]]
+        self.assertNotIn("nobroker_ticket_state", self.plan(*query))
 
     def test_prune_deletes_the_oldest_first(self):
         old = Job.objects.order_by("-pk")[:CHUNK]
