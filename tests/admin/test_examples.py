@@ -1,9 +1,11 @@
 """A confirmation names what all its jobs share once, and the rest beside each example."""
 
 import re
+from unittest import mock
 
 from django.utils.html import strip_tags
 
+from django_nobroker.admin import DeadLetterAdmin
 from tests.support.admin_pages import LETTERS, PageTestCase
 
 from .letters import EVIL, dead
@@ -53,6 +55,13 @@ class ExampleTests(PageTestCase):
             if number == 6:
                 dead(error_class="KeyError")
         self.assertNotIn("<dt>Error", self.ask())
+
+    def test_arguments_that_a_subclass_hides_in_the_list_stay_hidden(self):
+        dead(payload_text='"diagnosis"')
+        with mock.patch.object(DeadLetterAdmin, "work", lambda pages, job: "Confidential"):
+            question = self.ask()
+        self.assertIn("Confidential", question)
+        self.assertNotIn("diagnosis", question)
 
     def test_shared_and_differing_columns_are_escaped(self):
         dead(task=EVIL, error_class=EVIL, subject=EVIL, job_id=EVIL, payload_text=EVIL)

@@ -154,6 +154,14 @@ class AccessTests(RowCase):
                 self.assertContains(self.press_in_row(self.page, action, self.job), text)
         self.assertEqual(self.states(), ["dead", "dead"])
 
+    def test_unfinished_job_in_a_widened_list_has_no_buttons(self):
+        waiting = Queue().enqueue(1)
+        jobs = Job.objects.using("default")
+        with mock.patch.object(DeadLetterAdmin, "get_queryset", lambda *args: jobs.all()):
+            page = self.client.get(LETTERS)
+        self.assertIn(waiting.pk, self.listed(page))
+        self.assertEqual({pk for _, pk in row_buttons(page)}, {self.job.pk})
+
     def test_action_that_replaces_ours_has_no_button(self):
         def discard(pages, request, jobs):
             jobs.delete()
