@@ -158,3 +158,15 @@ def at_most_counts_from_late_duplicate(ledger, job):
     duplicates = [other for other in ledger.jobs.values() if job in other.stand_ins()[1:]]
     # It has waited for a parent, or was cancelled and retried.
     return any(other.parents or other.reached["ready"] for other in duplicates)
+
+
+@exempts_from(promises.waiting_job_is_due_at_the_time_asked_for)
+def retried_duplicate_keeps_inherited_at_most(ledger, job):
+    """A merged job that is retried still has the time for `at_most` of the jobs before it.
+
+    The job that replaces it starts without its debounce, as the retry would have done.
+    """
+    if job.options.unique != "at_most" or job.row.due_at > job.due.latest:
+        return False
+    duplicates = [other for other in ledger.jobs.values() if job in other.stand_ins()[1:]]
+    return any(len(other.survivors) > 1 and other.reached["ready"] for other in duplicates)
