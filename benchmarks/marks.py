@@ -59,6 +59,11 @@ class Marks:
         return sum(self._whole[COUNTS : COUNTS + self._whole[0]])
 
     @property
+    def threads(self):
+        """How many threads have noted a call."""
+        return self._whole[0]
+
+    @property
     def first(self):
         """When the first call of all was noted."""
         return min(self._times[FIRSTS : FIRSTS + self._whole[0]])

@@ -127,6 +127,7 @@ def side_by_side(names, scenes, options):
 def measure(name, scenes, options, barrier):
     """Run the scenes on one queue, in a database of its own."""
     queue = OURS if name == PREVIOUS else name
+    os.environ["BENCHMARK_UNTUNED"] = "1"
     if options.one_attempt and queue in ONE_ATTEMPT:
         os.environ[ONE_ATTEMPT[queue]] = '{"MAX_ATTEMPTS": 1}'
     with ExitStack() as stack:

@@ -8,6 +8,7 @@ BENCHMARK_TASK_OPTIONS  JSON: the OPTIONS of that backend
 BENCHMARK_CELERY    the Celery application that django-nobroker runs, if any
 BENCHMARK_PREPARED  if not empty, statements are prepared on PostgreSQL
 BENCHMARK_NOBROKER  JSON: settings of django-nobroker, beside the handlers
+BENCHMARK_UNTUNED   if not empty, potatoq has its default settings
 BENCHMARK_LOGGING   "default" leaves the logging as a new project has it
 """
 
@@ -40,6 +41,9 @@ NOBROKER = {
     "CELERY_APP": env("BENCHMARK_CELERY") or None,
     **json.loads(env("BENCHMARK_NOBROKER") or "{}"),
 }
+POTATOQ = {"task_ignore_result": True, "task_time_limit": None, "worker_enable_scheduler": False}
+if env("BENCHMARK_UNTUNED"):
+    POTATOQ = {}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 # Errors only: a line a job would be what is measured.
 LOGGING = {

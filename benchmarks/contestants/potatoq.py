@@ -21,7 +21,7 @@ class Contestant(tasks.TaskContestant):
 
     @property
     def manner(self):
-        return f"{self.children} × {self.threads}"
+        return f"{self.children} × {self.threads}, no results, time limits or scheduler"
 
     def fill(self, count):
         with transaction.atomic():

@@ -42,11 +42,12 @@ class Contestant(contract.Contestant):
 
     most_jobs = 3000
     jobs = 20
-    tried = ({"processes": 2}, {"jobs": 10}, {"jobs": 50})
+    delete = "never"
+    tried = ({"processes": 2}, {"jobs": 10}, {"jobs": 50}, {"delete": "successful"})
 
     @property
     def manner(self):
-        return f"{self.processes} × event loop, {self.jobs} jobs at a time"
+        return f"{self.processes} × event loop, {self.jobs} jobs at a time, deletes: {self.delete}"
 
     def prepare(self):
         self.runner = asyncio.Runner()
@@ -79,7 +80,8 @@ class Contestant(contract.Contestant):
 
     def worker_command(self):
         command = [sys.executable, "-m", "procrastinate", "--log-level=error"]
-        return [*command, f"--app={__name__}.app", "worker", f"--concurrency={self.jobs}"]
+        command += [f"--app={__name__}.app", "worker", f"--delete-jobs={self.delete}"]
+        return [*command, f"--concurrency={self.jobs}"]
 
     def one_slot_command(self):
         return [*self.worker_command()[:-1], "--concurrency=1"]

@@ -7,6 +7,5 @@ from benchmarks.settings import *  # noqa: F403
 
 INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]  # noqa: F405
 NOBROKER = {}
-POTATOQ = {"task_ignore_result": True, "task_time_limit": None, "worker_enable_scheduler": False}
 if os.environ.get("BENCHMARK_BROKER") == servers.REDIS:
-    POTATOQ["broker_url"] = servers.redis_url()
+    POTATOQ["broker_url"] = servers.redis_url()  # noqa: F405

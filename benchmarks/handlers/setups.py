@@ -31,7 +31,7 @@ SETUPS = (
     Setup("Celery", "prefork pool on RabbitMQ", "Celery", RABBITMQ),
     Setup("Celery", "solo workers on RabbitMQ", "SoloCelery", RABBITMQ),
     Setup("Celery", "thread pool on RabbitMQ", "ThreadedCelery", RABBITMQ, needs_threads=True),
-    Setup("procrastinate", "one job at a time", "Procrastinate"),
+    Setup("procrastinate", "defaults", "Procrastinate"),
     Setup("procrastinate", "fetching ahead", "TunedProcrastinate"),
     Setup("potatoq", "on PostgreSQL", "Potatoq"),
     Setup("potatoq", "on Redis", "Potatoq", REDIS),
