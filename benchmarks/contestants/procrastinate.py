@@ -38,12 +38,13 @@ def slow(number):
 
 
 class Contestant(contract.Contestant):
-    """Twenty jobs at a time on one event loop; finished rows are kept, as by default."""
+    """Twenty jobs at a time on each of two event loops. Done jobs are deleted."""
 
     most_jobs = 3000
+    processes = 2
     jobs = 20
-    delete = "never"
-    tried = ({"processes": 2}, {"jobs": 10}, {"jobs": 50}, {"delete": "successful"})
+    delete = "successful"
+    tried = ({"processes": 1}, {"jobs": 10}, {"jobs": 50}, {"delete": "never"})
 
     @property
     def manner(self):
@@ -84,7 +85,7 @@ class Contestant(contract.Contestant):
         return [*command, f"--concurrency={self.jobs}"]
 
     def one_slot_command(self):
-        return [*self.worker_command()[:-1], "--concurrency=1"]
+        return [*self.worker_command()[:-2], "--concurrency=1"]
 
     def is_empty(self):
         query = (

@@ -5,7 +5,7 @@ import sys
 
 from django.contrib.auth.models import User
 from django.core import mail
-from django.test import RequestFactory, SimpleTestCase, TestCase, tag
+from django.test import RequestFactory, TestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
@@ -40,32 +40,3 @@ class QuickstartTests(TestCase):
         with self.assertRaises(TypeError):
             views.sign_up(request)
         self.assertEqual((User.objects.count(), Job.objects.count()), before)
-
-
-class FiguresTests(SimpleTestCase):
-    def test_readme_rates_of_realistic_jobs_match_the_benchmarks_page(self):
-        table = page("docs/explanation/benchmarks.md").section("Realistic jobs")
-        ours, celery, procrastinate = (
-            table.partition(f"| {queue} | ")[2].split()[0]
-            for queue in ("django-nobroker", "Celery", "procrastinate")
-        )
-        self.assertIn(
-            f"{ours} tasks a second, compared with {celery} for Celery's prefork pool on Redis "
-            f"and {procrastinate} for",
-            " ".join(page("README.md").prose.split()),
-        )
-
-    def test_readme_rates_match_the_benchmarks_page(self):
-        peers = page("benchmarks/results/README.md")
-        readme = " ".join(page("README.md").prose.split())
-        for database in ("PostgreSQL", "MariaDB", "SQLite"):
-            [heading] = [text for text in peers.headings if text.startswith(f"{database} ")]
-            lines = peers.section(heading).split("\n")
-            header = next(line for line in lines if "Drain (jobs/s)" in line).split("|")
-            ours = next(line for line in lines if line.startswith("| django-nobroker tasks")).split(
-                "|"
-            )
-            drained = int(ours[header.index(" Drain (jobs/s) ")].split()[0].replace(",", ""))
-            rounded = float(f"{drained:.2g}")
-            with self.subTest(database=database):
-                self.assertRegex(readme, rf"{rounded:,.0f} (tasks a second )?on {database}")

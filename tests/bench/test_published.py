@@ -1,0 +1,82 @@
+"""The figures in the README and the manual are those of the stored results."""
+
+import json
+from statistics import median
+from unittest import SkipTest
+
+from django.test import SimpleTestCase
+
+from tests.docs.pages import page
+from tests.support.processes import ROOT
+
+if not (ROOT / "benchmarks").is_dir():
+    raise SkipTest("The benchmarks are not part of this copy.")
+
+from benchmarks import ordinary, realistic, rounds, summary
+from benchmarks.handlers.setups import SETUPS
+
+OURS = "django-nobroker"
+
+
+def stored(name):
+    return json.loads((summary.RESULTS / f"{name}.json").read_text())
+
+
+def rate(results, name):
+    return rounds.figures(results, name)["drain"].median
+
+
+def two_digits(value):
+    return f"{float(f'{value:.2g}'):,g}"
+
+
+def server_time(name):
+    results = stored(name)["queues"][OURS][ordinary.TRICKLE]
+    return two_digits(median(server for server, _workers in results))
+
+
+def beside_best_celery(workload):
+    results = stored("realistic")["workloads"][workload]
+    setups = [setup for setup in SETUPS if setup.queue == "Celery" and not setup.needs_threads]
+    best = max(setups, key=lambda setup: rate(results, setup.name))
+    ours, theirs = (rounds.number(rate(results, name)) for name in (OURS, best.name))
+    return f"{ours} tasks a second, compared with {theirs} for Celery's {best.description}"
+
+
+def no_op_rate(database):
+    return two_digits(rate(stored("published")["rounds"], f"{OURS}-tasks@{database}"))
+
+
+class ReadmeTests(SimpleTestCase):
+    def setUp(self):
+        lines = page("README.md").section("Limits and performance").splitlines()
+        self.header, *self.rows = (line[2:-2].split(" | ") for line in lines if line[:2] == "| ")
+
+    def test_each_result_is_a_stored_one(self):
+        expected = [
+            (
+                f"{server_time('ordinary')} ms per job, "
+                f"or {server_time('limits-4')} ms with a concurrency limit"
+            ),
+            beside_best_celery("orm"),
+            beside_best_celery("cpu"),
+            (
+                f"About {no_op_rate('postgresql')} tasks a second on PostgreSQL, "
+                f"{no_op_rate('mysql')} on MariaDB and {no_op_rate('sqlite')} on SQLite"
+            ),
+        ]
+        self.assertEqual([result for _what, result in self.rows], expected)
+
+    def test_version_is_the_one_that_was_measured(self):
+        for name in ("ordinary", "limits-4", "realistic", "published"):
+            with self.subTest(name):
+                self.assertIn(f"Version {stored(name)['packages'][OURS]},", self.header[0])
+
+
+class ManualTests(SimpleTestCase):
+    def test_each_table_is_a_stored_one(self):
+        text = (ROOT / "docs/explanation/benchmarks.md").read_text(encoding="utf-8")
+        tables = [block for block in text.split("\n\n") if block.startswith("|")]
+        expected = [ordinary.table(stored(name)) for name in ("ordinary", "limits-4", "limits-10")]
+        expected += map(realistic.table, stored("realistic")["workloads"].values())
+        self.assertEqual(tables, expected)
