@@ -63,6 +63,14 @@ class ExampleTests(PageTestCase):
         self.assertIn("Confidential", question)
         self.assertNotIn("diagnosis", question)
 
+    def test_differing_errors_are_named_beside_the_description_of_a_subclass(self):
+        dead(error_class="shop.CardDeclined")
+        dead(error_class="KeyError")
+        with mock.patch.object(DeadLetterAdmin, "work", lambda pages, job: "Confidential"):
+            question = strip_tags(self.ask())
+        self.assertIn("Confidential CardDeclined", question)
+        self.assertIn("Confidential KeyError", question)
+
     def test_shared_and_differing_columns_are_escaped(self):
         dead(task=EVIL, error_class=EVIL, subject=EVIL, job_id=EVIL, payload_text=EVIL)
         self.assertNotIn("<script>", self.ask())
