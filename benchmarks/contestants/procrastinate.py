@@ -80,12 +80,14 @@ class Contestant(contract.Contestant):
             self.runner.run(slow.configure(lock=str(number)).defer_async(number=number))
 
     def worker_command(self):
-        command = [sys.executable, "-m", "procrastinate", "--log-level=error"]
-        command += [f"--app={__name__}.app", "worker", f"--delete-jobs={self.delete}"]
-        return [*command, f"--concurrency={self.jobs}"]
+        return self._command(f"--delete-jobs={self.delete}", f"--concurrency={self.jobs}")
 
     def one_slot_command(self):
-        return [*self.worker_command()[:-2], "--concurrency=1"]
+        return self._command("--concurrency=1")
+
+    def _command(self, *options):
+        command = [sys.executable, "-m", "procrastinate", "--log-level=error"]
+        return [*command, f"--app={__name__}.app", "worker", *options]
 
     def is_empty(self):
         query = (
