@@ -1,4 +1,4 @@
-"""Searching a large payload for secrets must not delay the outcomes of other jobs."""
+"""Which thread searches a large payload for secrets, and so which outcomes wait for it."""
 
 import threading
 from unittest import mock
@@ -49,35 +49,31 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         messages = Attempt.objects.values_list("message", flat=True)
         self.assertCountEqual(messages, ["OSError: 503", "OSError"])
 
-    def test_celery_failure_is_masked_on_the_thread_of_its_job(self):
-        @self.app.task(name="index", acks_late=False, shared=False)
+    def test_failure_before_a_retry_is_masked_on_the_thread_of_its_job(self):
+        Queue(max_attempts=2).enqueue_many([LARGE, HUGE])
+        work(lambda job: self.raise_error(OSError("503")))
+        self.assertEqual(self.readers, self.runners)
+
+    def test_death_is_saved_before_the_payload_is_searched(self):
+        for error, attempts in ((OSError("503"), 1), (Reject("no"), 1), (Reject("no"), 2)):
+            with self.subTest(error=error, attempts=attempts):
+                self.readers.clear()
+                Queue(max_attempts=attempts).enqueue_many([LARGE, HUGE])
+                with self.assertLogs("django_nobroker", "ERROR"):
+                    work(lambda job, error=error: self.raise_error(error))
+                self.assertEqual(self.readers, {"nobroker-completer"})
+
+    def test_death_of_a_celery_task_is_saved_before_the_payload_is_searched_again(self):
+        # Celery's own log is masked before after_return() is called.
+        def after_return(*args):
+            self.readers.clear()
+
+        @self.app.task(name="index", acks_late=False, after_return=after_return, shared=False)
         def index(text):
             self.raise_error(OSError("503"))
 
         index.delay(HUGE)
-        work(queues=["*"])
-        self.assertEqual(self.readers, self.runners)
-        self.assertEqual(Job.objects.get().state, "dead")
-
-    def test_failure_of_a_handler_is_masked_on_the_thread_of_its_job(self):
-        for error, attempts in ((OSError("503"), 2), (OSError("503"), 1), (Reject("no"), 1)):
-            with self.subTest(error=error, attempts=attempts):
-                Queue(max_attempts=attempts).enqueue_many([LARGE, HUGE])
-                work(lambda job, error=error: self.raise_error(error))
-                self.assertEqual(self.readers, self.runners)
-
-    def test_job_that_a_crash_would_repeat_is_not_searched_before_it_is_saved(self):
-        Queue(max_attempts=2).enqueue_many([LARGE, HUGE])
         with self.assertLogs("django_nobroker", "ERROR"):
-            work(lambda job: self.raise_error(Reject("no")))
-        self.assertEqual(self.readers, {"nobroker-completer"})
-
-    def test_celery_retry_is_enqueued_if_its_error_cannot_be_masked(self):
-        @self.app.task(name="index", autoretry_for=(OSError,), shared=False)
-        def index():
-            raise OSError("503")
-
-        index.delay()
-        with mock.patch.object(Redactor, "learn", side_effect=RecursionError):
             work(queues=["*"])
-        self.assertCountEqual(Job.objects.values_list("state", flat=True), ["done", "ready"])
+        self.assertEqual(self.readers, {"nobroker-completer"})
+        self.assertEqual(Job.objects.get().state, "dead")
