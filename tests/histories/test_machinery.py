@@ -56,6 +56,29 @@ class SeedTests(HistoryTestCase):
             play_seed(self.clock, 1, ["uniqe"])
 
 
+class LedgerTests(HistoryTestCase):
+    def test_message_wakes_job_whose_lease_was_lost_before_its_wait_timed_out(self):
+        calls = [
+            Call("enqueue", {"name": "job1", "checkpoint": "receive or time out"}),
+            Call("work", {}),
+            Call("wait", {"seconds": 70}),
+            Call("work", {"stall": True}),
+            Call("send", {"who": "job1", "value": "yes"}),
+        ]
+        self.assertIsNone(replay(self.clock, calls).breach)
+
+    def test_cancelled_batch_leaves_job_that_a_deleted_dependant_has_released(self):
+        calls = [
+            Call("enqueue", {"name": "job1", "batch": True, "delay": 100}),
+            Call("enqueue", {"name": "job2", "after_ended": ("batch of job1",)}),
+            Call("enqueue", {"name": "job3", "after_ended": ("job2",), "outcomes": ("Snooze",)}),
+            Call("delete", {"who": "job2"}),
+            Call("work", {}),
+            Call("cancel_group", {"group": "batch of job1"}),
+        ]
+        self.assertIsNone(replay(self.clock, calls).breach)
+
+
 class FailureTests(HistoryTestCase):
     calls = [
         Call("enqueue", {"name": "job1", "priority": 5}),

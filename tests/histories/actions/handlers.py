@@ -49,6 +49,7 @@ def receive(ledger, run, timeout=None):
     due = Window(ledger.now, _wake_time(ledger, run, timeout or math.inf).latest)
     with _may_suspend(ledger, run, due, for_message=True), suppress(MessageTimeout):
         run.received = run.lease.receive(MESSAGE, timeout)
+    run.job.awaits_message = False
 
 
 def _wake_time(ledger, run, seconds):

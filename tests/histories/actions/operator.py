@@ -84,7 +84,8 @@ def cancel_group(history, group):
     stderr = StringIO()
     nobroker("cancel", filter_option(ledger, group), "--yes", stderr=stderr)
     command = shlex.split(stderr.getvalue().partition(" nobroker ")[2])
-    request = Request("cancel", jobs)
+    detached = set(jobs) - {*parents, *ledger.behind(parents, through_deleted=False)}
+    request = Request("cancel", jobs, detached=detached)
     history.cancellation = Cancellation(request, parents, ledger.now, command)
     ledger.observe(request)
 
