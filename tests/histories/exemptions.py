@@ -109,8 +109,12 @@ def duplicate_outlives_its_survivor(ledger, job, request):
 
     The job is cancelled with a warning, rather than run without its parent. A retry runs it.
     """
+    return job.row.error == "DependencyCancelled" and _came_after_deleted_survivor(job)
+
+
+def _came_after_deleted_survivor(job):
     survivors = [parent.survivor() for parent in job.parents if parent.is_merged]
-    return job.row.error == "DependencyCancelled" and any(
+    return any(
         survivor.is_deleted and survivor.changed_at < job.created_at for survivor in survivors
     )
 
@@ -170,3 +174,43 @@ def retried_duplicate_keeps_inherited_at_most(ledger, job):
         return False
     duplicates = [other for other in ledger.jobs.values() if job in other.stand_ins()[1:]]
     return any(len(other.survivors) > 1 and other.reached["ready"] for other in duplicates)
+
+
+@exempts_from(promises.job_waits_only_for_a_reason)
+def rate_counts_first_run_from_rerun(ledger, job):
+    """If a job is run again before a round has seen it end, its first run counts as a start then.
+
+    The rate errs on the safe side, for one period.
+    """
+    since = ledger.now - PERIOD - promises.REACTION
+    return any(
+        since < other.touched_at
+        and other.runs[-1].ended_at <= other.touched_at
+        and not ledger.was_polled(other.runs[-1].ended_at, other.touched_at)
+        for other in ledger.find("ready")
+        if other.reached["done"] and set(other.options.rate) & set(job.options.rate)
+    )
+
+
+@exempts_from(promises.job_does_not_start_early)
+def inherited_at_most_starts_job_early(ledger, run):
+    """As `retried_duplicate_keeps_inherited_at_most`, if one action merges and starts the job."""
+    return not run.job.runs and retried_duplicate_keeps_inherited_at_most(ledger, run.job)
+
+
+@exempts_from(promises.dependant_reads_the_results_of_its_parents)
+def outcome_of_deleted_survivor_is_unknown(ledger, run):
+    """As `duplicate_outlives_its_survivor`, for a job that runs whatever its parents' outcome."""
+    return bool(run.job.options.after_ended) and _came_after_deleted_survivor(run.job)
+
+
+@exempts_from(promises.higher_priority_starts_first)
+def prefetch_passes_last_attempt(ledger, run):
+    """A last attempt isn't prefetched, so a worker fills its prefetch from a lower priority.
+
+    Each such attempt waits for one prefetch.
+    """
+    return not run.is_manual and any(
+        job.priority > run.job.priority and job.attempts + 1 == job.options.allowed_attempts
+        for job in ledger.find("ready", who=run.job.options.queue)
+    )
