@@ -77,3 +77,13 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
             work(queues=["*"])
         self.assertEqual(self.readers, {"nobroker-completer"})
         self.assertEqual(Job.objects.get().state, "dead")
+
+    def test_celery_retry_is_enqueued_if_its_error_cannot_be_masked(self):
+        @self.app.task(name="index", autoretry_for=(OSError,), shared=False)
+        def index():
+            raise OSError("503")
+
+        index.delay()
+        with mock.patch.object(Redactor, "learn", side_effect=RecursionError):
+            work(queues=["*"])
+        self.assertCountEqual(Job.objects.values_list("state", flat=True), ["done", "ready"])
