@@ -13,7 +13,7 @@ from ..outcomes import Reject
 from ..output.texts import LONG
 from .claimed import ClaimedJob, Fault
 
-# Searching a payload for secrets is slow. With a longer payload, only the first failure is masked
+# Masking an error delays other outcomes. With a longer payload, only the first failure is masked
 # and logged with its message.
 LONG_FOR_RETRIES = 32 * 1024
 

@@ -1,11 +1,12 @@
 """Which thread searches a large payload for secrets, and so which outcomes wait for it."""
 
 import threading
+from itertools import product
 from unittest import mock
 
 from django.test import TransactionTestCase, tag
 
-from django_nobroker import Job, Queue, Reject
+from django_nobroker import Job, Queue, Reject, Retry
 from django_nobroker.models import Attempt
 from django_nobroker.output.texts import LONG
 from django_nobroker.values.redaction import Redactor
@@ -49,17 +50,13 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         messages = Attempt.objects.values_list("message", flat=True)
         self.assertCountEqual(messages, ["OSError: 503", "OSError"])
 
-    def test_failure_before_a_retry_is_masked_on_the_thread_of_its_job(self):
-        Queue(max_attempts=2).enqueue_many([LARGE, HUGE])
-        work(lambda job: self.raise_error(OSError("503")))
-        self.assertEqual(self.readers, self.runners)
-
-    def test_death_is_saved_before_the_payload_is_searched(self):
-        for error, attempts in ((OSError("503"), 1), (Reject("no"), 1), (Reject("no"), 2)):
+    def test_failure_is_saved_before_the_payload_is_searched(self):
+        # Otherwise, a kill or a forced shutdown during the search would discard the failure.
+        for error, attempts in product((OSError("503"), Retry(delay=3600), Reject("no")), (1, 2)):
             with self.subTest(error=error, attempts=attempts):
                 self.readers.clear()
                 Queue(max_attempts=attempts).enqueue_many([LARGE, HUGE])
-                with self.assertLogs("django_nobroker", "ERROR"):
+                with self.assertLogs("django_nobroker", "INFO"):
                     work(lambda job, error=error: self.raise_error(error))
                 self.assertEqual(self.readers, {"nobroker-completer"})
 

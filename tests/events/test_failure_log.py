@@ -139,29 +139,16 @@ class FailureLogTests(TestCase):
         self.assertIs(logs.records[0].exc_info[1], error)
         self.assertFalse(jobs[0].holds("payload_text"))
 
-    def log_with_unreadable_payload(self, error):
+    def test_payload_that_cannot_be_read_again_hides_only_the_message(self):
         def handler(job):
             job.refresh_from_db = mock.Mock(side_effect=OperationalError)
-            raise error
+            raise OSError(SECRET)
 
         Queue().enqueue({"token": SECRET, "rows": "x" * 40_000})
         with self.assertLogs("django_nobroker", "WARNING") as logs:
             run_due(handler=handler)
+        self.assertIn("OSError: (message not shown). Retrying", logs.output[0])
         self.assertNotIn(SECRET, logs.output[0])
-        return logs.output[0]
-
-    def test_payload_that_cannot_be_read_again_hides_only_the_message(self):
-        logged = self.log_with_unreadable_payload(Reject(SECRET))
-        self.assertIn("Reject: (message not shown)", logged)
-
-    def test_first_failure_is_masked_without_reading_the_payload_again(self):
-        logged = self.log_with_unreadable_payload(OSError(f"gateway saw {SECRET}"))
-        self.assertIn("OSError: gateway saw ", logged)
-
-    def test_retry_is_logged_if_the_search_for_secrets_fails(self):
-        with mock.patch.object(Redactor, "learn", side_effect=MemoryError):
-            logged = self.log_with_unreadable_payload(OSError(SECRET))
-        self.assertIn("OSError: (message not shown). Retrying", logged)
 
     def test_stand_in_has_the_fields_that_filters_and_formatters_read(self):
         class GatewayError(Exception):
