@@ -1,6 +1,7 @@
 """Which thread searches a large payload for secrets, and so which outcomes wait for it."""
 
 import threading
+import time
 from itertools import product
 from unittest import mock
 
@@ -10,7 +11,10 @@ from django_nobroker import Job, Queue, Reject, Retry
 from django_nobroker.models import Attempt
 from django_nobroker.output.texts import LONG
 from django_nobroker.values.redaction import Redactor
-from tests.support.work import Quiet, work
+from django_nobroker.worker import shutdown
+from django_nobroker.worker.execution.runner import Runner
+from tests.support import DEADLINE
+from tests.support.work import Background, Quiet, work, worker
 
 from .base import BridgeMixin
 
@@ -83,4 +87,33 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         index.delay()
         with mock.patch.object(Redactor, "learn", side_effect=RecursionError):
             work(queues=["*"])
+        self.assertCountEqual(Job.objects.values_list("state", flat=True), ["done", "ready"])
+
+    def test_forced_shutdown_waits_for_a_celery_retry_to_be_masked(self):
+        self.configure(worker_pool="threads")
+        searching, stopping = threading.Event(), threading.Event()
+        stop = Runner.stop
+
+        @self.app.task(name="index", autoretry_for=(OSError,), shared=False)
+        def index():
+            raise OSError("503")
+
+        def search_slowly(redactor, *args):
+            searching.set()
+            stopping.wait(DEADLINE)
+            time.sleep(0.1)
+            return redactor
+
+        def record_stop(*args):
+            stopping.set()
+            stop(*args)
+
+        index.delay()
+        with (
+            mock.patch.object(Redactor, "learn", search_slowly),
+            mock.patch.object(Runner, "stop", record_stop),
+            mock.patch.object(shutdown, "THREAD_GRACE", DEADLINE),
+            Background(worker(queues=["*"], burst=False, shutdown_timeout=0)),
+        ):
+            self.assertTrue(searching.wait(DEADLINE))
         self.assertCountEqual(Job.objects.values_list("state", flat=True), ["done", "ready"])
