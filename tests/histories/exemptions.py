@@ -210,7 +210,12 @@ def prefetch_passes_last_attempt(ledger, run):
 
     Each such attempt waits for one prefetch.
     """
-    return not run.is_manual and any(
-        job.priority > run.job.priority and job.attempts + 1 == job.options.allowed_attempts
+    passed = {
+        job.priority for job in promises.rivals(ledger, run) if job.priority > run.job.priority
+    }
+    with_last_attempt = {
+        job.priority
         for job in ledger.find("ready", who=run.job.options.queue)
-    )
+        if job.attempts + 1 == job.options.allowed_attempts and job.due.earliest <= ledger.now
+    }
+    return not run.is_manual and passed <= with_last_attempt
