@@ -77,7 +77,8 @@ class Windows:
         ) as process:
             process.stdin.close()
             for line in process.stdout:
-                say(line.rstrip())
+                # The indent keeps .ci/run from adding the program's counts to this script's.
+                say(f"  {line}".rstrip() if COUNTS.match(line) else line.rstrip())
         timer.cancel()
         return process.returncode, line.strip()
 
