@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -102,7 +101,6 @@ class Shutdown:
             self._log_running,
             lambda: self._run.runner.stop(0.0 if self.gave_up else self._time_left()),
             self._run.release_waiting,
-            self._wait_for_retries,
             self._interrupt_running,
         )
 
@@ -151,11 +149,6 @@ class Shutdown:
     def _log_running(self) -> None:
         if running := self._running():
             logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
-
-    def _wait_for_retries(self) -> None:
-        """Wait for Celery tasks that have ended with a retry, whose error is still being masked."""
-        while self._time_left() and any(one.job.is_retried_by_successor for one in self._running()):
-            time.sleep(0.01)
 
     def _interrupt_running(self) -> None:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""
