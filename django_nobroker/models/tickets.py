@@ -89,7 +89,12 @@ class TicketQuerySet(models.QuerySet["Ticket"]):
         for ticket in self.filter(job=job, kind__in=Ticket.DEPENDENT).order_by(by_id):
             members: Any = self.filter(gate=ticket.gate, kind=Ticket.Kind.MEMBER)
             members = members.defer("result").annotate(text=_any_result())
-            for member in members._in_chunks() if ticket.is_for_batch else members.order_by(by_id):
+            if ticket.is_for_batch:
+                members = members._in_chunks()
+            else:
+                # A timer has the kind of a member too, but none of its states.
+                members = members.filter(state__in=Ticket.MEMBER_STATES).order_by(by_id)
+            for member in members:
                 state = "cancelled" if member.state == Ticket.State.SKIPPED else member.state
                 yield Dependency(member.job, state, payloads.decode(member.text or "null"))
 
