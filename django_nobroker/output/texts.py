@@ -59,13 +59,13 @@ class JobTexts:
         """Also mask the secrets of the steps, messages and result, which a log may repeat."""
         if self.keys and isinstance(job := self.job, Job):
             self._learn_steps(job)
-            self._redactor.learn(job.result or "{}", conf.current().secret_keys)
+            self.redactor.learn(job.result or "{}", conf.current().secret_keys)
         return self
 
     def _learn_steps(self, job: Job) -> None:
         steps = Step.objects.using(job._state.db).filter(job=job.pk, value__isnull=False)
         for name, text in steps.values_list("name", "value").iterator(100):
-            self._redactor.learn(f"{{{json.dumps(name)}:{text}}}", conf.current().secret_keys)
+            self.redactor.learn(f"{{{json.dumps(name)}:{text}}}", conf.current().secret_keys)
 
     @property
     def is_message(self) -> bool:
@@ -90,7 +90,7 @@ class JobTexts:
     @property
     def has_secrets(self) -> bool:
         """Whether the job has values that must not appear in other texts."""
-        return bool(self._redactor)
+        return bool(self.redactor)
 
     @property
     def payload_value(self) -> Any:
@@ -145,7 +145,7 @@ class JobTexts:
         """Return free text, masked. Pass `is_cut` if it may end in the middle of a secret."""
         if not text or not self.keys:
             return text
-        return self._redactor.hide(text, is_cut=is_cut)
+        return self.redactor.hide(text, is_cut=is_cut)
 
     def value(self, text: str | None, *, is_payload: bool = False) -> Any:
         """Return a JSON text, such as the result, decoded and masked. Invalid JSON stays text."""
@@ -171,7 +171,7 @@ class JobTexts:
             return value
         keys, positions = (self.payload_keys, self.positions) if is_payload else (self.keys, ())
         masked = masks.mask(value, keys, positions)
-        return self._redactor.hide_inside(masked)
+        return self.redactor.hide_inside(masked)
 
     def _invalid(self, text: str, *, is_payload: bool) -> str:
         if (is_payload and self.positions) or masks.is_secret(text, self.keys):
@@ -183,7 +183,8 @@ class JobTexts:
         return (isinstance(self.job, Job) and self.job.metadata_text) or "{}"
 
     @property
-    def _redactor(self) -> Redactor:
+    def redactor(self) -> Redactor:
+        """The redactor that masks the job's free texts."""
         # A running job may have finished more steps since the last use.
         for text in getattr(self.job, "received_texts", ())[self._learned :]:
             self._own_redactor.learn(text, conf.current().secret_keys)

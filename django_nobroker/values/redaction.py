@@ -77,6 +77,10 @@ class Redactor:
         """Whether any secret is known."""
         return bool(self.known)
 
+    def union(self, other: Redactor) -> Redactor:
+        """Return a redactor for the secrets of both."""
+        return Redactor(self.keys, self.known | other.known, self.sought | other.sought)
+
     def without(self, other: Redactor) -> Redactor:
         """Return a redactor for the secrets that `other` does not have."""
         return Redactor(self.keys, self.known - other.known, self.sought - other.sought)
