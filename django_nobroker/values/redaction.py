@@ -78,7 +78,7 @@ class Redactor:
         return bool(self.known)
 
     def union(self, other: Redactor) -> Redactor:
-        """Return a redactor for the secrets of both."""
+        """Return a redactor for the secrets of both, with this one's keys."""
         return Redactor(self.keys, self.known | other.known, self.sought | other.sought)
 
     def without(self, other: Redactor) -> Redactor:
