@@ -219,3 +219,33 @@ def prefetch_passes_last_attempt(ledger, run):
         if job.attempts + 1 == job.options.allowed_attempts and job.due.earliest <= ledger.now
     }
     return not run.is_manual and passed <= with_last_attempt
+
+
+@exempts_from(promises.job_waits_only_for_a_reason)
+def rate_counts_requeue_of_admitted_job(ledger, job):
+    """An admitted job that is cancelled and requeued before the next round can count as a start.
+
+    That needs an earlier run. The rate errs on the safe side, for one period.
+    """
+    since = ledger.now - PERIOD - promises.REACTION
+    requeued = [
+        other
+        for other in ledger.find("ready")
+        if other.runs and other.old_state == "cancelled" and other.changed_at > since
+    ]
+    counted = requeued + [run.job for run in ledger.runs if run.ended_at > since]
+    return any(
+        sum(key in other.options.rate for other in counted) >= ledger.capacities[key]
+        for key in job.options.rate
+    )
+
+
+@exempts_from(promises.job_is_requeued_unless_a_parent_is_cancelled)
+def batch_retry_leaves_merged_member(ledger, request):
+    """A unique job that has joined a batch by its `job_id` leaves it when it is merged.
+
+    Its survivor takes its place, so the batch still waits for the work.
+    """
+    members = [job for batch in ledger.batches.values() for job in batch.members]
+    left = [job for job in request.jobs if job.state != "ready" and not job.cancelled_parents()]
+    return request.verb == "retry" and all(job.is_merged and job in members for job in left)
