@@ -230,8 +230,9 @@ def rate_counts_requeue_of_admitted_job(ledger, job):
     since = ledger.now - PERIOD - promises.REACTION
     requeued = [
         other
-        for other in ledger.find("ready")
-        if other.runs and other.old_state == "cancelled" and other.changed_at > since
+        for other in ledger.find()
+        if other.reached["cancelled"] and other.touched_at > since
+        if other.runs and other.runs[0].started_at < other.touched_at
     ]
     counted = requeued + [run.job for run in ledger.runs if run.ended_at > since]
     return any(
@@ -249,3 +250,23 @@ def batch_retry_leaves_merged_member(ledger, request):
     members = [job for batch in ledger.batches.values() for job in batch.members]
     left = [job for job in request.jobs if job.state != "ready" and not job.cancelled_parents()]
     return request.verb == "retry" and all(job.is_merged and job in members for job in left)
+
+
+@exempts_from(promises.rate_is_not_exceeded)
+def late_success_hides_second_start(ledger, run):
+    """As `late_success_frees_keys_of_second_run`: the rate may not count that second run."""
+    since = ledger.now - PERIOD + promises.SLACK
+    counted = [
+        other for other in ledger.runs if other.started_at > since and not _was_overtaken(other)
+    ]
+    return all(
+        sum(key in other.job.options.rate for other in counted) < ledger.capacities[key]
+        for key in run.job.options.rate
+    )
+
+
+def _was_overtaken(run):
+    return run.job.reached["done"] and any(
+        earlier.started_at < run.started_at < earlier.ended_at < run.ended_at
+        for earlier in run.job.runs
+    )
