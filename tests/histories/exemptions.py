@@ -56,8 +56,12 @@ def undo_leaves_once_expired_job(ledger, request):
 
     The undo says that it leaves the job out, and how to run it.
     """
-    left = [job for job in request.jobs if job.state != "ready" and not job.cancelled_parents()]
+    left = _left_out(request)
     return request.verb == "undo" and all(job.row.error == "JobExpired" for job in left)
+
+
+def _left_out(request):
+    return [job for job in request.jobs if job.state != "ready" and not job.cancelled_parents()]
 
 
 @exempts_from(promises.throttle_is_not_exceeded)
@@ -248,7 +252,7 @@ def batch_retry_leaves_merged_member(ledger, request):
     Its survivor takes its place, so the batch still waits for the work.
     """
     members = [job for batch in ledger.batches.values() for job in batch.members]
-    left = [job for job in request.jobs if job.state != "ready" and not job.cancelled_parents()]
+    left = _left_out(request)
     return request.verb == "retry" and all(job.is_merged and job in members for job in left)
 
 
@@ -256,13 +260,11 @@ def batch_retry_leaves_merged_member(ledger, request):
 def late_success_hides_second_start(ledger, run):
     """As `late_success_frees_keys_of_second_run`: the rate may not count that second run."""
     since = ledger.now - PERIOD + promises.SLACK
-    counted = [
-        other for other in ledger.runs if other.started_at > since and not _was_overtaken(other)
-    ]
-    return all(
-        sum(key in other.job.options.rate for other in counted) < ledger.capacities[key]
-        for key in run.job.options.rate
-    )
+    for key in run.job.options.rate:
+        recent = [other for other in ledger.runs_at(key) if other.started_at > since]
+        if sum(not _was_overtaken(other) for other in recent) >= ledger.capacities[key]:
+            return False
+    return True
 
 
 def _was_overtaken(run):
