@@ -20,10 +20,13 @@ from ..values.chunks import chunked
 
 CHUNK = 500
 _MAY_RUN = (*UNFINISHED, State.DEAD)
-_TARGET = Job.objects.filter(pk=OuterRef("merged_into")).values("state")
-# The jobs that were merged directly into one that may still run. Not EXISTS, for which PostgreSQL
-# may read all unfinished jobs.
-NEEDED = Q(In(Coalesce(Subquery(_TARGET), Value(""), output_field=KeyField()), _MAY_RUN))
+
+
+def is_needed() -> Q:
+    """Return the condition that a job was merged directly into one that may still run."""
+    # Not EXISTS, for which PostgreSQL may read all unfinished jobs.
+    target = Job.objects.filter(pk=OuterRef("merged_into")).values("state")
+    return Q(In(Coalesce(Subquery(target), Value(""), output_field=KeyField()), _MAY_RUN))
 
 
 def survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
@@ -42,8 +45,18 @@ def survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
     return found
 
 
+def unfailed_survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
+    """Return what `survivors` does, without the survivors that are dead or cancelled."""
+    connection, found = connections[alias], survivors(alias, ids)
+    failed: set[int] = set()
+    for some in chunked(sorted(set(found.values())), CHUNK):
+        rows = sql.dialect(connection).read_jobs(connection, ("id", "state"), some)
+        failed.update(pk for pk, state in rows if state in (State.DEAD, State.CANCELLED))
+    return {pk: survivor for pk, survivor in found.items() if survivor not in failed}
+
+
 def keep_needed(alias: str, ids: Collection[int]) -> set[int]:
-    """Return those of these jobs whose survivor may still run, and have them match NEEDED."""
+    """Return those of these jobs whose survivor may still run, and have them match `is_needed`."""
     dialect, jobs = sql.dialect(connections[alias]), Job.objects.using(alias).all()
     merged = dialect.with_ids(jobs, list(ids)).exclude(merged_into=None)
     found = survivors(alias, list(merged.values_list("pk", flat=True)))

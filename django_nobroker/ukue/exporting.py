@@ -17,10 +17,14 @@ from ..values.arguments import EARLIEST
 from . import codec
 from .file import Row, UkueFile
 
-# ukue would run these jobs without regard to their limits, order, dependencies or expiry.
-CONSTRAINED = (
-    Q(gated=True) | Q(expires_at__isnull=False) | Exists(Ticket.objects.filter(job=OuterRef("pk")))
-)
+
+def _is_constrained() -> Q:
+    """Return the condition that a job has limits, an order, dependencies or an expiry.
+
+    ukue would run it without regard to them.
+    """
+    has_tickets = Exists(Ticket.objects.filter(job=OuterRef("pk")))
+    return Q(gated=True) | Q(expires_at__isnull=False) | Q(has_tickets)
 
 
 class Export:
@@ -33,7 +37,7 @@ class Export:
         jobs = Job.objects.using(alias).filter(queue__in={*queues} - paused, task="")
         # Two conditions, since each state has its own partial index.
         waiting = jobs.filter(Q(state=State.READY) | Q(state=State.DEAD))
-        constrained = waiting.filter(CONSTRAINED).values_list("queue", flat=True).distinct()
+        constrained = waiting.filter(_is_constrained()).values_list("queue", flat=True).distinct()
         self.problems = [
             *(f"Queue {queue} is paused. Resume it to export its jobs." for queue in paused),
             *(
@@ -42,7 +46,7 @@ class Export:
                 for queue in constrained
             ),
         ]
-        movable = waiting.exclude(CONSTRAINED)
+        movable = waiting.exclude(_is_constrained())
         found = movable.aggregate(total=Count("pk"), last=Max("pk"))
         self._jobs = movable.filter(pk__lte=found["last"]) if found["total"] else movable.none()
         self.total: int = found["total"]

@@ -2,8 +2,6 @@
 
 import json
 import os
-import re
-import runpy
 import tempfile
 from pathlib import Path
 from pkgutil import resolve_name
@@ -12,6 +10,7 @@ from unittest import skipUnless
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.tasks import SUPPORTED
+from tests.support.names import documented_names
 from tests.support.processes import ROOT, finish, spawn
 
 from . import RELEASES, WITH_ALL_METHODS, WITH_PICKLES, extract
@@ -34,18 +33,6 @@ def describe(root, *options):
     script = Path(__file__).with_name("describe.py")
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
     return json.loads(finish(spawn(script, root, *options, env=env)))
-
-
-def documented_names():
-    """Yield the dotted paths that the manual indexes, spells out or imports."""
-    index = runpy.run_path(str(ROOT / "docs" / "python_names.py"))
-    for page in index["NAMES"]:
-        yield from (path for _kind, path in index["names_of"](page))
-    for page in (ROOT / "docs").rglob("*.md"):
-        text = page.read_text()
-        yield from re.findall(r"django_nobroker(?:\.[a-zA-Z]\w*)+", text)
-        for module, names in re.findall(r"from (django_nobroker\S*) import ([\w, ]+)", text):
-            yield from (f"{module}.{name.split()[0]}" for name in names.split(","))
 
 
 def breaks(old, new):

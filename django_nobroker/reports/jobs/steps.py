@@ -25,11 +25,13 @@ SHOWN = 100
 MAX_FETCHED = 16 * 1024
 MAX_LINE = 300
 FIELDS = ("name", "kind", "rows_done", "rows_total", "seconds_left", "wake_at", "finished_at")
-_WAITS = Step.objects.filter(job=OuterRef("pk")).awaited().order_by("-fence")
-# `awaited` as an annotation of jobs: the name of the message, or NULL.
-AWAITED = Case(
-    When(NOT_DUE, state=State.READY, attempts=0, then=Subquery(_WAITS.values("name")[:1]))
-)
+
+
+def awaited_name() -> Case:
+    """Return `awaited` as an annotation of jobs: the name of the message, or NULL."""
+    waits = Step.objects.filter(job=OuterRef("pk")).awaited().order_by("-fence")
+    name = Subquery(waits.values("name")[:1])
+    return Case(When(NOT_DUE, state=State.READY, attempts=0, then=name))
 
 
 def latest(job: Job, texts: JobTexts) -> list[Any]:

@@ -25,7 +25,7 @@ from ...output.texts import JobTexts
 from ...values import payloads
 from ..errors.last_error import LastError, attempt_failures, last_tracebacks
 from .states import Status, status_of
-from .steps import AWAITED
+from .steps import awaited_name
 
 # The largest payload that is always fetched, in bytes, and the most characters fetched of an error.
 MAX_FETCHED = 16 * 1024
@@ -52,7 +52,9 @@ class Summary(NamedTuple):
 
 def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
     """Yield the jobs of a queryset with the attributes `summary` and `now`."""
-    rows = jobs.defer("payload_text", "last_error", "result").annotate(now=Now(), awaited=AWAITED)
+    rows = jobs.defer("payload_text", "last_error", "result").annotate(
+        now=Now(), awaited=awaited_name()
+    )
     budget = BUDGET
     for job in _with_small_texts(rows):
         is_needed = job.small_payload is None and not with_secrets and _has_text(job)

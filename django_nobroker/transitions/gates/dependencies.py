@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import timedelta
+from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING
 
@@ -27,10 +28,16 @@ DEAD, CANCELLED = Ticket.State.DEAD, Ticket.State.CANCELLED
 KEEP_MEMBERS = timedelta(days=1)
 # A longer result is stored on only one of its job's tickets.
 SMALL = 1000
-# The result of a ticket's job, copied without passing through Python.
-_RESULT = Job.objects.filter(pk=OuterRef("job")).values("result")
-JOB_RESULT = Subquery(_RESULT)
-SMALL_JOB_RESULT = Subquery(_RESULT.alias(size=Length("result")).filter(size__lte=SMALL))
+
+
+# Cached, because a round updates the tickets that get the same expression in one statement.
+@cache
+def _job_result(*, only_small: bool = False) -> Subquery:
+    """Return the result of a ticket's job, to be copied without passing through Python."""
+    results = Job.objects.filter(pk=OuterRef("job")).values("result")
+    if only_small:
+        results = results.alias(size=Length("result")).filter(size__lte=SMALL)
+    return Subquery(results)
 
 
 class Members:
@@ -62,11 +69,13 @@ class Members:
     def _copy_result(
         self, entry: Entry, events: list[Ticket], tickets: list[Ticket], *, is_stored: bool
     ) -> None:
-        whole: object = JOB_RESULT
-        small: object = SMALL_JOB_RESULT
+        whole: object = _job_result()
+        small: object = _job_result(only_small=True)
         if entry.state is None:
-            ids = [event.id for event in events if event.state == DONE][-1:]
-            results = self.changes.tickets.filter(pk__in=ids).values_list("result", flat=True)
+            # Not only the last event: that of an operator's delete has no result.
+            ids = [event.id for event in events if event.state == DONE]
+            stored = self.changes.tickets.filter(pk__in=ids, result__isnull=False)
+            results = stored.values_list("result", flat=True)
             if (text := next(iter(results), None)) is None:
                 return
             whole, small = text, text if len(text) <= SMALL else None

@@ -40,7 +40,6 @@ _STATUS = Case(
     default=F("state"),
     output_field=KeyField(),
 )
-_JOB_STATUS = job_subquery(_STATUS)
 _WITH_QUEUE = tuple(f"{kind}:" for kind in Ticket.YIELDING)
 _UNFINISHED = {"parked", "later", State.READY, State.LEASED}
 # The statuses of a job that agree with each state of its ticket.
@@ -199,7 +198,7 @@ def _page(alias: str, state: str | None, size: int) -> sql.Precompiled:
     tickets = Ticket.objects.using(alias).filter(pk__gt=cursor)
     if state is not None:
         tickets = tickets.filter(state=state)
-    columns = ("pk", "job", "check_at", "gate", "kind", "state", "queue", _JOB_STATUS)
+    columns = ("pk", "job", "check_at", "gate", "kind", "state", "queue", job_subquery(_STATUS))
     return sql.Precompiled.of(tickets.order_by("pk").values_list(*columns)[:size])
 
 
