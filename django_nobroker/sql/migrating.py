@@ -27,8 +27,8 @@ from django.db import (
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
 
+from .codes import SQLITE_ERROR, is_sqlite_error, mysql_code, sqlstate
 from .postgresql import LOCK_NOT_AVAILABLE
-from .refusals import sqlstate
 from .session_values import asked
 
 logger = logging.getLogger("django_nobroker")
@@ -275,8 +275,8 @@ def advise(error: DatabaseError, advice: str) -> None:
 
 def is_missing_table_or_column(error: DatabaseError) -> bool:
     """Return whether a query has failed because a migration is missing."""
-    return bool(error.args) and (
-        sqlstate(error) in ("42P01", "42703")  # PostgreSQL
-        or error.args[0] in (1146, 1054)  # MySQL
-        or re.search("no such (table|column)|has no column", str(error)) is not None  # SQLite
-    )
+    if state := sqlstate(error):
+        return state in ("42P01", "42703")
+    if code := mysql_code(error):
+        return code in (1146, 1054)
+    return is_sqlite_error(error, [SQLITE_ERROR], r"no such (table|column)|table \S+ has no column")

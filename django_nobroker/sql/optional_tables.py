@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from django.db import Error, connections, transaction
 
 from . import dialect
-from .refusals import sqlstate
+from .codes import sqlstate
 
 
 def is_inaccessible(error: Error) -> bool:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any, TypeGuard
+
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from .codes import is_about_statement, mysql_code
 from .session_values import asked
 
 # Sessions that a worker uses in addition to its handlers'. They bypass Django's pool.
@@ -69,20 +72,21 @@ def has_pooler(connection: BaseDatabaseWrapper) -> bool:
 
 def is_crowded(error: BaseException | None) -> bool:
     """Return whether an error says that too many sessions are in use."""
-    return is_refusal(error) or _says(error, EXHAUSTED)
+    return is_refusal(error) or (_may_be_about_connection(error) and _says(error, EXHAUSTED))
 
 
 def is_refusal(error: BaseException | None) -> bool:
     """Return whether a connection was refused because a limit on connections is reached."""
-    return _says(error, REFUSED) or _mysql_code(error) in REFUSED_CODES
+    if not _may_be_about_connection(error):
+        return False
+    return mysql_code(error) in REFUSED_CODES or _says(error, REFUSED)
 
 
-def _mysql_code(error: BaseException | None) -> object:
-    if error is None or not issubclass(type(error), Error):
-        return None
-    return next(iter(error.args), None)
-
-
-def _says(error: BaseException | None, texts: tuple[str, ...]) -> bool:
+def _may_be_about_connection(error: Any) -> TypeGuard[Error]:
+    """Poolers have no codes of their own, so rule out the errors that quote a site's data."""
     # Check the type, because a custom exception may raise when __class__ is accessed.
-    return issubclass(type(error), Error) and any(text in str(error).lower() for text in texts)
+    return issubclass(type(error), Error) and not is_about_statement(error)
+
+
+def _says(error: Error, texts: tuple[str, ...]) -> bool:
+    return any(text in str(error).lower() for text in texts)

@@ -12,8 +12,8 @@ from typing import Any
 
 from django.db import Error, OperationalError
 
+from .codes import sqlstate
 from .poolers import has_pooler
-from .refusals import sqlstate
 from .session_values import asked
 
 # Without the last, the planner would compile any plan that can't avoid a sequential scan. Sorts

@@ -14,6 +14,7 @@ from django.db.models import ForeignKey
 from ..exceptions import QueueError
 from ..models import Job
 from ..values.failures import first_line
+from .codes import mysql_code, sqlstate
 
 # A message up to its first quotation that is not the name of something in the schema.
 _BEFORE_VALUE = re.compile(
@@ -56,12 +57,6 @@ def one_line(error: BaseException) -> str:
     return " ".join(text.split()).rstrip(".?! ") or type(error).__name__
 
 
-def sqlstate(error: Error) -> str | None:
-    """Return the code of an error, from psycopg 3 or 2."""
-    cause = error.__cause__
-    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-
-
 def foreign_keys_to_jobs() -> list[ForeignKey[Any, Any]]:
     """Return the project's foreign keys that keep the database from deleting a job."""
     return [
@@ -80,13 +75,23 @@ def _protects_jobs(field: Any) -> bool:
     return is_job and field.db_constraint and not hasattr(field.remote_field.on_delete, "operation")
 
 
+def _is_reference(error: IntegrityError) -> bool:
+    """Return whether a foreign key has refused a delete."""
+    if state := sqlstate(error):
+        return state in ("23001", "23503")
+    if code := mysql_code(error):
+        return code in (1217, 1451)
+    # SQLite reports ON DELETE RESTRICT with the code of a trigger. It quotes no name.
+    return "FOREIGN KEY constraint failed" in str(error)
+
+
 @contextmanager
 def explaining_references() -> Iterator[None]:
     """Raise JobReferenced if a foreign key refuses a delete. The block must include the commit."""
     try:
         yield
     except IntegrityError as error:
-        if isinstance(error, JobReferenced) or "foreign key" not in str(error).lower():
+        if isinstance(error, JobReferenced) or not _is_reference(error):
             raise
         raise JobReferenced(
             f"A job cannot be deleted while another table refers to it ({reason(error)}). Remove "
