@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from .exceptions import Interrupted, QueueError, Terminated
 from .values.arguments import seconds_of
+from .values.failures import members_of
 
 
 class HandlerOutcome(Exception):
@@ -97,5 +98,8 @@ def is_failure(error: BaseException) -> bool:
 
 
 def lacks_delay(error: BaseException) -> bool:
-    """Return whether the error is a Retry that was given no delay."""
-    return isinstance(error, Retry) and isinstance(error.delay, _DefaultDelay)
+    """Return whether the error is a Retry that was given no delay, or a group of such."""
+    return all(
+        isinstance(member, Retry) and isinstance(member.delay, _DefaultDelay)
+        for member in members_of(error)
+    )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import random
+import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
@@ -219,9 +220,19 @@ class Policy:
 
     def retries(self, error: BaseException) -> bool:
         """Return whether another attempt may help; `dead_on` beats `retry_on`."""
-        return not isinstance(error, self.dead_on) and (
-            isinstance(error, self.retry_on) or not isinstance(error, Exception)
-        )
+        if self.is_fatal(error):
+            return False
+        if isinstance(error, self.retry_on) or not isinstance(error, Exception):
+            return True
+        return isinstance(error, ExceptionGroup) and all(map(self.retries, error.exceptions))
+
+    def is_fatal(self, error: Any) -> bool:
+        """Return whether `dead_on` matches an error, or each member of a group."""
+        # Check the type, because a custom exception may raise when __class__ is accessed.
+        if issubclass(type(error), self.dead_on):
+            return True
+        is_group = issubclass(type(error), BaseExceptionGroup)
+        return is_group and all(map(self.is_fatal, error.exceptions))
 
 
 _NO_POLICY = Policy()
@@ -298,7 +309,10 @@ def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> Non
         else:
             advice = f"Valid options are {', '.join(known)}."
         if SYNONYMS.get(name) == "max_attempts":
-            advice += " The first run counts too, so pass the number of retries plus one."
+            advice += (
+                " The first run counts too, so pass the number of retries plus one. For no limit, "
+                f"pass the highest number, {MOST_ATTEMPTS}, because None means the queue's default."
+            )
         raise PolicyError(f"{what} does not accept {name}. {advice}")
 
 
@@ -325,9 +339,23 @@ def _attach(function: Handler, chosen: Policy) -> Handler:
         raise PolicyError("@policy must be placed below @task, directly above the function.")
     if chosen.gates is not None:
         chosen.gates.check_keys(function)
+    if chosen != policy_of(function) and (path := _task_with(function)):
+        warn(
+            f"These options also change the task {path}, because both have the same function. "
+            "For a second task, define another function that calls the first."
+        )
     setattr(function, ATTRIBUTE, chosen)
     modules.add(getattr(function, "__module__", ""))
     return function
+
+
+def _task_with(function: Callable[..., Any]) -> str | None:
+    """Return the path of the task that a function already belongs to, if any."""
+    module = sys.modules.get(getattr(function, "__module__", ""))
+    task: Any = getattr(module, "__dict__", {}).get(getattr(function, "__qualname__", ""))
+    if not hasattr(type(task), "module_path") or task.func is not function:
+        return None
+    return str(task.module_path)
 
 
 def policy_of(function: Any) -> Policy:

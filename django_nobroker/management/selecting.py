@@ -150,8 +150,9 @@ def _given(options: dict[str, Any]) -> set[str]:
 
 def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:
     """Warn of queues that no setting names and that have no jobs: they may be misspelt."""
-    for name in stats.unknown_queues(alias, [name for name in queues if name is not None]):
-        verb.warn(stats.UNKNOWN_QUEUE % name)
+    names = [name for name in queues if name is not None]
+    for warning in stats.unknown_queue_warnings(alias, names).values():
+        verb.warn(warning)
 
 
 def add_state(parser: ArgumentParser) -> None:

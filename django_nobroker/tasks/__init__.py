@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import inspect
 import sys
 import sysconfig
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
@@ -34,6 +38,7 @@ __all__ = [
     "find_or_none",
     "if_imported",
     "is_path",
+    "loading_if_unknown",
     "signature_of",
     "why_unfindable",
 ]
@@ -58,6 +63,8 @@ INSTALL_BACKPORT = (
 # What functions name as their module that were defined in a program's own file, in a process
 # that `multiprocessing` started, by `runpy`, or in a shell.
 NOT_IMPORTABLE = ("__main__", "__mp_main__", "<run_path>", None)
+# What `find` calls before it tries a failed import again.
+_loader: ContextVar[Callable[[], None] | None] = ContextVar("loader", default=None)
 
 
 def can_run() -> bool:
@@ -71,6 +78,30 @@ def find(path: str) -> Task[..., Any]:
     Raises UnknownTask if the path cannot be imported, whatever its module raises, and NotATask if
     it is something else. The standard library has no tasks, and is never imported for a job.
     """
+    try:
+        return _find(path)
+    except UnknownTask:
+        if (load := _loader.get()) is None:
+            raise
+    _loader.set(None)
+    load()
+    return _find(path)
+
+
+@contextmanager
+def loading_if_unknown(load: Callable[[], None]) -> Iterator[None]:
+    """Within the block, call `load` when the first task cannot be imported, and then try again.
+
+    An import cycle may only work in the order in which the site and its workers import it.
+    """
+    token = _loader.set(load)
+    try:
+        yield
+    finally:
+        _loader.reset(token)
+
+
+def _find(path: str) -> Task[..., Any]:
     if not SUPPORTED:
         raise UnknownTask(f"The task {path:.200} cannot run here. {INSTALL_BACKPORT}")
     from .framework import Task
@@ -148,12 +179,26 @@ def why_unfindable(task: Task[..., Any]) -> str | None:
             f"{task.module_path} refers to a plain function, not a task. Decorate the function "
             f"with @task, or assign the task to the same name: {name} = task({name})."
         )
+    original = if_imported(task.module_path)
+    if original is not None and _wraps(task.func, original.func):
+        return (
+            f"This task wraps the function of {task.module_path} and has copied its name, so "
+            "workers would run that task instead. Define a function with a name of its own, and "
+            f"call {name}.call() from it."
+        )
     if there is None and task.func.__globals__.get("__name__") == module:
         return (
             f"Workers cannot find {task.module_path}: its module does not define that name. "
             "Define the task in a file that workers can import."
         )
     return None
+
+
+def _wraps(wrapper: Callable[..., Any], function: Callable[..., Any]) -> bool:
+    """Return whether a function is somewhere below a wrapper's `functools.wraps`."""
+    if wrapper is function:
+        return False
+    return inspect.unwrap(wrapper, stop=lambda inner: inner is function) is function
 
 
 def _is_standard(package: str) -> bool:

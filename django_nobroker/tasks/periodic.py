@@ -113,7 +113,7 @@ def wanted(alias: str | None = None) -> Wanted:
                 from_tasks[name] = terms_of(columns, place(name))
             except UnknownTask as error:
                 # Keep the schedule: another worker may be able to import the task and run its jobs.
-                problems.append(f"{place(name)}: {error}")
+                problems.append(f"{place(name)}: {error} Check the path.")
             if alias is None or is_same_database(alias, _database_of(columns["task"])):
                 schedules[name] = columns
             else:

@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 MAX_CLASS = 200
 MAX_MESSAGE = 4_000
@@ -72,6 +73,14 @@ def linked_errors(error: BaseException | None) -> Iterator[BaseException]:
             with suppress(Exception):
                 stack += [one.__cause__, one.__context__]
                 stack += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+
+
+def members_of(error: Any) -> list[BaseException]:
+    """Return the errors in a group and in its nested groups, or the error if it is no group."""
+    # Check the type, because a custom exception may raise when __class__ is accessed.
+    if not issubclass(type(error), BaseExceptionGroup):
+        return [error]
+    return [member for inner in error.exceptions for member in members_of(inner)]
 
 
 def clean(text: str, limit: int) -> str:

@@ -63,12 +63,14 @@ class Completion(Event):
     def why_not_retried(self) -> str:
         # By type, because a custom exception may raise when __class__ is accessed.
         policy, kind = self.claimed.handler.policy, type(self.error)
-        if issubclass(kind, Reject | StepError) or self.claimed.fault is Fault.PERMANENT:
+        if issubclass(kind, StepError) or self.claimed.fault is Fault.PERMANENT:
+            return ""
+        if self.claimed.outcomes_in(self.error, Reject):
             return ""
         if not policy.given:
             # The policy is an adapter's. Celery tasks, for example, have neither option.
             return ""
-        if issubclass(kind, policy.dead_on):
+        if policy.is_fatal(self.error):
             return "this error is in dead_on"
         return "" if issubclass(kind, policy.retry_on) else "this error is not in retry_on"
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -18,10 +18,10 @@ from django.apps import apps
 from django.conf import settings
 from django.template import engines
 
-from .. import conf
+from .. import compat, conf
 from ..integrations import adapters
 from ..output import logs
-from ..tasks import SUPPORTED
+from ..tasks import SUPPORTED, loading_if_unknown
 from ..values.failures import Failure, first_line
 from ..values.redaction import Redactor
 
@@ -37,6 +37,15 @@ def import_project() -> None:
     if apps.ready:
         for adapter in adapters.registry.values():
             adapter.import_project()
+
+
+def finding_tasks_like_worker() -> AbstractContextManager[None]:
+    """Return a block in which a command imports the project if it cannot import a task without.
+
+    Importing it up front would slow each command, and run a URLconf's queries before `migrate`.
+    """
+    # In a test, the views would keep any mock that is in place now.
+    return nullcontext() if compat.is_test_run() else loading_if_unknown(import_project)
 
 
 def import_views_and_template_tags() -> None:

@@ -21,7 +21,7 @@ from kombu import Exchange
 from kombu import Queue as CeleryQueue
 from kombu.common import Broadcast
 
-from django_nobroker import Job, Queue, QueueError, transitions
+from django_nobroker import Job, Queue, QueueError, Retry, Snooze, transitions
 from django_nobroker.celery import limits, outbox
 from django_nobroker.celery.app import app_with_tasks
 from django_nobroker.integrations import adapters
@@ -245,6 +245,18 @@ class RunTests(BridgeMixin, TestCase):
         run_due("mail")
         self.assertEqual((calls, states()), ([0, 1, 2], ["done", "done", "dead"]))
         self.assertIsInstance(result.result, KeyError)
+
+    def test_group_of_outcomes_is_an_ordinary_failure(self):
+        @self.app.task(name="grouped", shared=False)
+        def grouped(name):
+            raise ExceptionGroup(
+                "calls", [{"snooze": Snooze(600), "retry": Retry(delay=600)}[name]]
+            )
+
+        for name in ("snooze", "retry"):
+            grouped.delay(name)
+        run_due()
+        self.assertEqual(states(), ["dead", "dead"])
 
     def test_expected_error_is_a_failure_but_no_dead_letter(self):
         @self.app.task(name="reserve", throws=(KeyError,), shared=False)

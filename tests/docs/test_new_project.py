@@ -58,6 +58,11 @@ client = Client(SERVER_NAME="localhost")
 assert b'name="first_name"' in client.get("/").content
 assert b"Thank you" in client.post("/", %r).content
 """
+NIGHTLY_REPORT = """
+NOBROKER["PERIODIC"]["nightly-report"] = {
+    "task": "shop.tasks.send_invoice", "args": [17], "cron": "0 3 * * *"
+}
+"""
 
 
 def guides():
@@ -233,9 +238,10 @@ class NewProjectTests(ProjectTestCase):
     def test_guide_passes_under_pytest(self):
         guide = page("docs/how-to/test.md")
         self.append("mysite.settings", FAILING_SCHEDULE)
+        self.append("mysite.settings", NIGHTLY_REPORT)
         self.append("shop.__init__", "")
         for block in guide.of("python"):
             if ALTERNATIVE not in block.marks:
                 self.append(block.file, block.text)
         (self.root / "pytest.ini").write_text(guide.of("ini")[0].text)
-        self.assertIn("2 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))
+        self.assertIn("3 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))

@@ -148,6 +148,14 @@ class WorkTests(Quiet, TestCase):
         self.assertIn("unknwon", log.output[0])
         self.assertIn("fine for a new", log.output[0])
 
+    def test_warning_about_an_unknown_queue_names_the_queues_with_waiting_jobs(self):
+        for name in ("billing", "emails"):
+            Queue(name).enqueue(1)
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            nobroker_work(f"{__name__}.nothing", queue="email")
+        self.assertIn("jobs are waiting in emails, billing.", log.output[0])
+        self.assertNotIn("fine", log.output[0])
+
     def test_database_loss_at_startup_exits_with_3(self):
         with mock.patch.object(stats, "unknown_queues", side_effect=OperationalError("gone")):
             error = self.refused(f"{__name__}.nothing")

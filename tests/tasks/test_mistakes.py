@@ -1,15 +1,21 @@
 """The first mistakes with a task name what to write instead."""
 
+import warnings
 from datetime import date
 from decimal import Decimal
+from functools import wraps
+from unittest import mock
 from uuid import uuid4
 
 from django.core.exceptions import SynchronousOnlyOperation
+from django.db import transaction
 from django.template import Context, Template
 from django.test import TestCase
 
-from django_nobroker import Worker
+from django_nobroker import Job, Worker, policy, task
 from django_nobroker.exceptions import HandlerNotFound
+from django_nobroker.policies import ATTRIBUTE, policy_of
+from django_nobroker.tasks.framework import InvalidTask
 from tests.task_samples import add
 
 
@@ -42,3 +48,64 @@ class MistakeTests(TestCase):
         with self.assertRaises(TypeError) as caught:
             add.enqueue(object())
         self.assertNotIn("typed", str(caught.exception))
+
+    def test_max_retries_names_the_highest_number_of_attempts(self):
+        with self.assertRaisesMessage(TypeError, "For no limit, pass the highest number, 32767"):
+            task(max_retries=None)
+
+
+@task(max_attempts=3)
+def send_invoices(dry_run=False):
+    return dry_run
+
+
+def as_dry_run(function):
+    @wraps(function)
+    def wrapper():
+        return function(dry_run=True)
+
+    return wrapper
+
+
+@task
+@as_dry_run
+def send_reminders(dry_run=False):
+    return dry_run
+
+
+class SecondTaskTests(TestCase):
+    def test_task_that_wraps_the_function_of_another_is_refused(self):
+        once = as_dry_run(send_invoices.func)
+        for wrapper in (once, transaction.atomic(once)):
+            with self.assertRaisesMessage(InvalidTask, "workers would run that task instead"):
+                task(wrapper).enqueue()
+        self.assertFalse(Job.objects.exists())
+
+    def test_decorated_function_and_second_task_of_the_same_function_are_accepted(self):
+        send_reminders.enqueue()
+        task(queue_name="other")(send_invoices.func).enqueue()
+        self.assertEqual(Job.objects.count(), 2)
+
+    def test_task_is_accepted_while_its_path_is_patched(self):
+        original = send_invoices
+        for replacement in (mock.Mock(), add):
+            with mock.patch(original.module_path, replacement):
+                original.using(priority=1).enqueue()
+        self.assertEqual(Job.objects.count(), 2)
+
+    def test_changing_the_policy_of_an_existing_task_warns(self):
+        function = send_invoices.func
+        for decorator in (task(timeout=5), policy(max_attempts=1)):
+            with (
+                mock.patch.object(function, ATTRIBUTE, policy_of(function)),
+                self.assertWarnsMessage(
+                    RuntimeWarning, f"change the task {__name__}.send_invoices"
+                ),
+            ):
+                decorator(function)
+
+    def test_repeating_the_policy_of_an_existing_task_does_not_warn(self):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            task(max_attempts=3, priority=1)(send_invoices.func)
+        self.assertEqual(caught, [])

@@ -114,6 +114,20 @@ class ProjectTests(TransactionTestCase):
                 self.assertNotIn("hunter2", output)
                 self.assertEqual(states(*jobs), ["done", "done"])
 
+    def test_commands_find_a_task_whose_import_cycle_works_only_from_the_urlconf(self):
+        self.append("services", "from .cyclic import mail\n")
+        self.append("cyclic", "from django_nobroker import task\nfrom . import services\n")
+        self.append("cyclic", "@task\ndef mail(): ...\n")
+        self.append("urls", "from . import services\n")
+        for command in (["nobroker", "enqueue", "--task=site_app.cyclic.mail"], ["nobroker_check"]):
+            finish(spawn("-m", "django", *command, env=self.env))
+        self.assertEqual(Job.objects.get().task, "site_app.cyclic.mail")
+
+    def test_command_does_not_import_the_urlconf_for_a_task_that_it_finds(self):
+        self.append("urls", "print('URLconf imported')\n")
+        command = ("-m", "django", "nobroker", "enqueue", "--task=site_app.tasks.look")
+        self.assertNotIn("URLconf imported", finish(spawn(*command, env=self.env)))
+
     def add_template_library(self, source):
         (self.app / "templatetags").mkdir()
         self.append("templatetags/__init__", "")

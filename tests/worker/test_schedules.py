@@ -13,6 +13,7 @@ from django_nobroker.clock import Ahead, Now, monotonic
 from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.signals import job_enqueued
 from django_nobroker.tasks import SUPPORTED
+from django_nobroker.tasks.periodic import wanted
 from django_nobroker.transitions import periodic
 from django_nobroker.worker.maintenance.schedules import DeclareSchedules
 from tests.support.rows import SELDOM
@@ -215,6 +216,12 @@ class TaskTests(Quiet, TestCase):
         job = self.run_slot(task="tests.task_samples.add", args=[1], kwargs={"b": 2}, queue="sums")
         work(queues=["sums"])
         self.assertEqual(Job.objects.get(pk=job.pk).result, "3")
+
+    def test_worker_advises_checking_the_path_of_an_unimportable_periodic_task(self):
+        entry = {"task": "tests.nightly_report", "every": 3600}
+        with self.settings(NOBROKER={"PERIODIC": {"nightly": entry}}):
+            [problem] = wanted().problems
+        self.assertIn("Check the path.", problem)
 
     def test_unimportable_periodic_task_is_still_enqueued(self):
         job = self.run_slot(task="tests.support.broken.task")

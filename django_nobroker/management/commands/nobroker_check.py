@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from collections.abc import Sequence
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -11,6 +12,7 @@ from django_nobroker import tasks
 from django_nobroker.management.database import BAD_USAGE, add_database, require_database
 from django_nobroker.reports.health import readiness
 from django_nobroker.tasks.databases import job_databases
+from django_nobroker.worker.project import finding_tasks_like_worker
 
 FOUND = 1
 ADVICE = {
@@ -36,7 +38,10 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if not tasks.can_run():
             raise CommandError(tasks.INSTALL_BACKPORT, returncode=BAD_USAGE)
-        aliases = [options["database"]] if options["database"] else job_databases()
+        with finding_tasks_like_worker():
+            self._check([options["database"]] if options["database"] else job_databases())
+
+    def _check(self, aliases: Sequence[str]) -> None:
         counts, errors = dict.fromkeys(ADVICE, 0), []
         for alias in aliases:
             try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from difflib import get_close_matches
 from functools import cached_property
 from itertools import chain
 from typing import Any, Literal, NamedTuple
@@ -25,6 +26,7 @@ from ...indexes import WrittenOut
 from ...integrations import adapters
 from ...models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
 from ...values.arguments import QUEUE_NAME
+from ...values.failures import in_a_line
 from ..presence import Presence
 from . import activity, periods
 from .activity import Activity
@@ -46,11 +48,8 @@ WORKER = (
     "versions",
     "stopping",
 )
-
-UNKNOWN_QUEUE = (
-    "Queue %s is not in NOBROKER['QUEUES'] and has no jobs. That is fine for a new or rarely used "
-    "queue. If the name is right, add it to that setting with the value {} to silence this warning."
-)
+# The warning about an unknown queue names up to 5 others.
+SIMILAR_QUEUES = 5
 
 
 class QueueStats(NamedTuple):
@@ -126,6 +125,24 @@ def unknown_queues(alias: str, names: Sequence[str]) -> list[str]:
     # Last, because an adapter imports its tasks.
     adapted = [adapter.queues() for adapter in adapters.registry.values() if unknown]
     return [name for name in unknown if not any(name in queues for queues in adapted)]
+
+
+def unknown_queue_warnings(alias: str, names: Sequence[str]) -> dict[str, str]:
+    """Return a warning for each unknown queue, which names the queues that have waiting jobs."""
+    unknown = unknown_queues(alias, names)
+    others = sorted(waiting(alias).keys() - set(names)) if unknown else []
+    warnings = {}
+    for name in unknown:
+        similar = get_close_matches(name, others, n=SIMILAR_QUEUES, cutoff=0)
+        if similar:
+            hint = f"Check its spelling: jobs are waiting in {', '.join(map(in_a_line, similar))}."
+        else:
+            hint = "That is fine for a new or rarely used queue."
+        warnings[name] = (
+            f"Queue {name} is not in NOBROKER['QUEUES'] and has no jobs. {hint} If the name is "
+            "right, add it to that setting with the value {} to silence this warning."
+        )
+    return warnings
 
 
 def waiting(alias: str, most: int = 1) -> dict[str, Waiting]:

@@ -15,8 +15,9 @@ from ...calls.waiting import deadlock_behind
 from ...clock import monotonic
 from ...exceptions import LeaseLost, MessageTimeout
 from ...models import Step
-from ...outcomes import Suspend
+from ...outcomes import Snooze, Suspend
 from ...steps import Checkpoints
+from ...values.failures import members_of
 from ..claimed import ClaimedJob, Fault, Lease, Phase
 from .atomic import exclusive_write, lock_if_needed
 
@@ -49,6 +50,8 @@ class WorkerCheckpoints(Checkpoints):
             return self._suspension
         if error is None:
             return None
+        if snoozes := self._claimed.outcomes_in(error, Snooze):
+            return max(snoozes, key=lambda snooze: (snooze.seconds, bool(snooze.pause)))
         if type(error) is TimeoutError:
             with suppress(Error):
                 if deadlock := deadlock_behind(error, self.job):
@@ -136,12 +139,11 @@ class WorkerCheckpoints(Checkpoints):
             self.lost()
 
 
-def _timeouts_in(error: Any) -> list[MessageTimeout]:
+def _timeouts_in(error: BaseException) -> list[MessageTimeout]:
     """Return the timeouts of `receive()` that an error is, or that a TaskGroup has wrapped."""
     # Check the type, because a custom exception may raise when __class__ is accessed.
-    if issubclass(type(error), BaseExceptionGroup):
-        return [timeout for member in error.exceptions for timeout in _timeouts_in(member)]
-    return [error] if issubclass(type(error), MessageTimeout) else []
+    members: list[Any] = members_of(error)
+    return [member for member in members if issubclass(type(member), MessageTimeout)]
 
 
 def _only_suspends(error: BaseException) -> bool:
