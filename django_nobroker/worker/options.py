@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
@@ -13,6 +14,7 @@ from .. import conf
 from ..exceptions import QueueError
 from ..values.arguments import seconds_of, whole_number
 from ..values.queue_filter import ALL, QueueFilter, checked_patterns
+from .prefetching import MAX_PREFETCH_SECONDS
 
 MAX_CONCURRENCY = 100_000
 
@@ -29,6 +31,8 @@ class WorkerOptions:
     concurrency: int = 1
     # None: depends on whether this database can wake a worker.
     poll_interval: float | None = None
+    # Seconds of work to claim ahead; see `prefetching`. None is the default, not the same as 0.
+    prefetch: float | None = None
     max_jobs: int | None = None
     max_time: float | None = None
     # Mebibytes of resident memory.
@@ -89,8 +93,19 @@ def _mebibytes(value: Any, name: str) -> float:
     return float(value)
 
 
+def _prefetch(value: Any, name: str) -> float:
+    with suppress(QueueError):
+        seconds = seconds_of(value, name, at_least=0.0)
+        if seconds <= MAX_PREFETCH_SECONDS:
+            return seconds
+    raise QueueError(
+        f"{name} must be a number of seconds from 0 to {MAX_PREFETCH_SECONDS}, not {value!r:.80}."
+    )
+
+
 _OPTIONAL: dict[str, conf.Parser] = {
     "poll_interval": partial(seconds_of, at_least=0.001),
+    "prefetch": _prefetch,
     "max_jobs": partial(whole_number, least=1),
     "max_time": partial(seconds_of, at_least=0.0),
     "max_memory": _mebibytes,

@@ -34,6 +34,15 @@ class WorkerTests(WorkerTestCase):
         self.worker(None, "--concurrency=4", "--burst").wait()
         self.assertEqual((self.states(), len({*self.marks("calls")})), ({"done": 12}, 1))
 
+    def test_chains_run_to_their_end_with_any_prefetch(self):
+        echo = self.task("echo")
+        for prefetch in (0, 0.5):
+            with self.subTest(prefetch=prefetch):
+                results = [(echo.s(n) | echo.s() | echo.s()).delay() for n in range(20)]
+                self.worker(None, f"--prefetch={prefetch}", "--burst").wait()
+                self.assertEqual([result.result for result in results], [*range(20)])
+        self.assertEqual((self.states(), len(self.marks("calls"))), ({"done": 120}, 120))
+
     def test_thread_pool_runs_tasks_together(self):
         self.task("meet").delay()
         self.task("meet").delay()

@@ -17,15 +17,15 @@ from tests.support.roles import PLENTY, Role
 
 from .chaos_account import Kill
 from .proxy import Proxy
-from .stage import DEADLINE, PREVIOUS
+from .stage import DEADLINE, PREFETCH, PREVIOUS
 
 # The most seconds for which new sessions are refused.
 REFUSED_FOR = 2.0
 WORKERS = (
     ("-c", 4, "--exclude", "deadly", "--processes", 2),
-    ("-c", 1, "--exclude", "atomic,deadly"),
+    ("-c", 1, "--exclude", "atomic,deadly", "--prefetch", 0.5),
     ("-c", 2, "-q", "deadly,plain,tasks", "--processes", 2),
-    ("-c", 8, "-q", "plain,tasks"),
+    ("-c", 8, "-q", "plain,tasks", "--prefetch", 0),
     ("-c", 2, "-q", "atomic"),
 )
 if (processes := os.environ.get("CHAOS_PROCESSES")) is not None:
@@ -93,7 +93,7 @@ class WorkerFaults:
 
     def spawn(self, options):
         if options is not RUN_PREVIOUS:
-            return self.test.worker(None, *options)
+            return self.test.worker(None, *options, *PREFETCH)
         return self.test.start_previous("nobroker_work", *options)
 
     def start(self, options):

@@ -25,6 +25,8 @@ QUICK = {
 }
 # A checkout of an earlier release, whose worker then takes part in the chaos tests.
 PREVIOUS = os.environ.get("CHAOS_PREVIOUS")
+# The option that all workers of the chaos tests get, instead of a mixture of values.
+PREFETCH = ("--prefetch", os.environ["CHAOS_PREFETCH"]) if "CHAOS_PREFETCH" in os.environ else ()
 RUN_PREVIOUS = f"""import runpy, sys
 sys.path.insert(0, {PREVIOUS!r})
 import django_nobroker

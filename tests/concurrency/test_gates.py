@@ -2,6 +2,7 @@
 
 CHAOS_SECONDS, CHAOS_SEED  as for test_chaos
 CHAOS_PREVIOUS             a checkout of the previous release, whose worker then takes part
+CHAOS_PREFETCH             the --prefetch of all workers; by default, they take turns with 0 and 0.5
 CHAOS_WITHOUT              limit, rate, ordered, unique, after, batch or admission: turns that off,
                            so that its check must fail
 """
@@ -14,7 +15,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from itertools import count, groupby, pairwise
+from itertools import count, cycle, groupby, pairwise
 from types import SimpleNamespace
 
 from django.contrib.auth.models import User
@@ -26,7 +27,7 @@ from django_nobroker.transitions.gates.admission import ROUND_SIZE
 
 from . import gated_tasks
 from .held_tasks import TaskHolds
-from .stage import DEADLINE, PREVIOUS, QUICK, ProcessTestCase
+from .stage import DEADLINE, PREFETCH, PREVIOUS, QUICK, ProcessTestCase
 
 TAGS = ["faults"]
 
@@ -118,7 +119,8 @@ class ChaosTests(ProcessTestCase):
     def enqueue_and_kill(self):
         size = 0 if WITHOUT == "admission" else 2
         work = ("worker", "-m", "django", *WORK, "--exclude", UNSERVED, "--exclude", BUSY)
-        workers = [self.start(*work) for _ in range(size)]
+        prefetch = cycle([PREFETCH] if PREFETCH else [("--prefetch", 0), ("--prefetch", 0.5), ()])
+        workers = [self.start(*work, *next(prefetch)) for _ in range(size)]
         if workers:
             self.start("busy", "-m", "django", *WORK[:2], "-q", BUSY)
         until, kills = time.monotonic() + SECONDS, 0
@@ -139,7 +141,7 @@ class ChaosTests(ProcessTestCase):
             time.sleep(self.random.uniform(0.1, 0.5))
             if workers and step % 6 == 0:
                 workers.pop(0).kill()
-                workers.append(self.start(*work))
+                workers.append(self.start(*work, *next(prefetch)))
                 kills += 1
             if workers and step % 50 == 1:
                 began = time.monotonic()

@@ -128,6 +128,11 @@ class WorkTests(Quiet, TestCase):
         self.assertEqual(error.returncode, 2)
         self.assertIn("VISIBILITY_TIMEOUT", str(error))
 
+    def test_prefetch_that_is_no_number_names_the_range(self):
+        with self.assertRaisesMessage(CommandError, "from 0 to 0.5, not 'fast'") as caught:
+            call_command("nobroker_work", "--prefetch=fast", "--burst")
+        self.assertEqual(caught.exception.returncode, 2)
+
     def test_unknown_table_format_exits_with_5(self):
         Format.objects.update(version=99)
         error = self.refused(f"{__name__}.nothing")

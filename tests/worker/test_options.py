@@ -24,6 +24,13 @@ class OptionsTests(SimpleTestCase):
         options = WorkerOptions.checked(queues=["b", "a"], exclude=["c"])
         self.assertEqual((options.queues, options.exclude), (("b", "a"), ("c",)))
 
+    def test_prefetch_is_from_0_to_half_a_second(self):
+        for value, seconds in ((0, 0.0), (0.5, 0.5), (timedelta(milliseconds=50), 0.05)):
+            self.assertEqual(Worker("default", print, prefetch=value).options.prefetch, seconds)
+        for value in (0.51, -0.1, float("nan"), float("inf"), True, "fast"):
+            with self.subTest(value), self.assertRaisesMessage(QueueError, "from 0 to 0.5"):
+                WorkerOptions.checked(prefetch=value)
+
     def test_empty_queue_list_is_refused(self):
         with self.assertRaisesMessage(QueueError, "at least one queue"):
             WorkerOptions.checked(queues=[])

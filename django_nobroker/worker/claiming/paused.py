@@ -19,8 +19,10 @@ class PausedQueues:
     production on staging: see `formats`.
     """
 
-    def __init__(self, alias: str) -> None:
+    def __init__(self, alias: str, sooner: float = 0.0) -> None:
         self._alias = alias
+        # A worker that prefetches more seconds of work reads the names that much sooner.
+        self._sooner = sooner
         self.controls = Controls()
         self.read_at = -math.inf
         # The message to log if the database does not belong to this ENVIRONMENT, else None.
@@ -53,7 +55,8 @@ class PausedQueues:
         if not lanes:
             return lanes
         has_blocked = any(lane.is_blocked for lane in lanes)
-        self.renew(0.0 if has_blocked and not self.controls.has_gates else PAUSED_MAX_AGE)
+        max_age = PAUSED_MAX_AGE - self._sooner
+        self.renew(0.0 if has_blocked and not self.controls.has_gates else max_age)
         if any(lane.queue in self for lane in lanes):
             # It may have been resumed, which sends no notification.
             self.renew(0.0)
