@@ -71,6 +71,14 @@ class Workers:
             time.sleep(every)
         return time.monotonic()
 
+    def kill(self):
+        """End the workers and their children at once, as a power cut would."""
+        for process in list(self._all()):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(process.name), signal.SIGKILL)
+        for process in self.processes:
+            process.wait()
+
     def said(self):
         """Return the end of what the workers wrote."""
         size = os.fstat(self._log.fileno()).st_size
@@ -91,8 +99,7 @@ class Workers:
 
     def cpu_seconds(self):
         """Return the CPU time that the workers and their children have used."""
-        fields = ((one / "stat").read_text().rpartition(")")[2].split() for one in self._all())
-        return sum(int(ticks) for one in fields for ticks in one[11:15]) / os.sysconf("SC_CLK_TCK")
+        return sum(map(_cpu_seconds, self._all()))
 
     def _all(self):
         pids = [process.pid for process in self.processes]
@@ -101,3 +108,19 @@ class Workers:
             for children in process.glob("task/*/children"):
                 pids += children.read_text().split()
             yield process
+
+
+def cpu_seconds_of(programs):
+    """Return the CPU time that all local processes with these names have used."""
+    seconds = 0.0
+    for process in Path("/proc").glob("[0-9]*"):
+        # It may just have ended. Its parent's time then includes its own.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if (process / "comm").read_text().strip() in programs:
+                seconds += _cpu_seconds(process)
+    return seconds
+
+
+def _cpu_seconds(process):
+    fields = (process / "stat").read_text().rpartition(")")[2].split()
+    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")

@@ -35,4 +35,6 @@ def _forward(source, sink, delay):
             if delay:
                 time.sleep(delay)
             sink.sendall(data)
+    # Also if the source was reset, as by a kill.
+    with suppress(OSError):
         sink.shutdown(socket.SHUT_RDWR)

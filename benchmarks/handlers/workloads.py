@@ -7,11 +7,12 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from benchmarks.contestants.work import noop as mark
+from benchmarks.contestants.work import stamp
 
 
 def create_rows(count):
-    """Create the tables, and a user for each job."""
-    call_command("migrate", verbosity=0)
+    """Create the table of users, and one for each job."""
+    call_command("migrate", "auth", verbosity=0)
     model = get_user_model()
     model.objects.bulk_create(model(username=number) for number in range(count))
 
@@ -64,4 +65,5 @@ def run(workload, number):
     """Run one job, and mark its start and its end."""
     mark()
     WORKLOADS[workload](number)
+    stamp(number)
     mark()
