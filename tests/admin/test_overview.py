@@ -20,7 +20,7 @@ from django_nobroker.models import Attempt, Job, Minute, TaskTotal, WorkerProces
 from django_nobroker.reports.health import backlogs
 from django_nobroker.reports.statistics import stats
 from django_nobroker.sql import formats
-from tests.support.admin_pages import JOBS, PageTestCase
+from tests.support.admin_pages import CAUSES, JOBS, RETRIES, PageTestCase
 from tests.support.failures import bury, wrapped
 from tests.support.reports import count_attempts, fail_jobs
 
@@ -88,6 +88,36 @@ class FindingTests(PageTestCase):
         self.assertIn("OSError down", strip_tags(row.detail))
         url = html.unescape(re.search('href="(.*?)"', row.figure)[1])
         self.assertEqual(self.listed(self.client.get(url)), {job.pk for job in jobs})
+
+    def test_error_is_labelled_as_the_latest_and_links_to_the_causes(self):
+        for is_dead, url in ((True, CAUSES), (False, RETRIES)):
+            with self.subTest(url):
+                Job.objects.all().delete()
+                fail_jobs("shop.pay", count=9, dead=is_dead, last_error="OSError: down")
+                fail_jobs("shop.pay", count=1, last_error="OSError: unpaid")
+                fail_jobs("shop.mail", count=1, dead=is_dead, last_error="OSError: bounced")
+                [row] = [row for row in self.failing_rows() if row.finding.task == "shop.pay"]
+                self.assertIn("Latest: OSError unpaid", strip_tags(row.detail))
+                link = re.search('href="([^"]*)">See the causes', row.detail)[1]
+                causes = self.client.get(html.unescape(link))
+                self.assertEqual(causes.wsgi_request.path, url)
+                self.assertContains(causes, "down")
+                self.assertNotContains(causes, "bounced")
+
+    def test_user_who_may_not_see_dead_letters_gets_no_link_to_their_causes(self):
+        fail_jobs("shop.pay")
+        with mock.patch.object(DeadLetterAdmin, "has_view_permission", return_value=False):
+            page = self.client.get(URL)
+        self.assertContains(page, "Latest:")
+        self.assertNotContains(page, CAUSES)
+
+    def test_failing_has_one_colour_on_the_overview_and_among_the_queues(self):
+        fail_jobs("shop.pay", count=19)
+        Minute.objects.create(queue="default", minute=ago(1), failed=19)
+        for url in (URL, reverse("admin:nobroker_queuecontrol_changelist")):
+            with self.subTest(url):
+                styles = {row.style for row in self.failing_rows(self.client.get(url))}
+                self.assertEqual(styles, {"dead"})
 
     def test_page_counts_jobs_and_json_counts_attempts_whatever_their_age(self):
         for minutes in (0, 60, 120, 180, 240):

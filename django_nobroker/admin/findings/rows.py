@@ -12,7 +12,7 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from ...models import Job
+from ...models import UNFINISHED, DeadLetter, Job
 from ...reports.access import may
 from ...reports.health import Finding, Kind, Level
 from ...reports.health.findings import MOST_OF_A_KIND
@@ -26,6 +26,8 @@ from .links import Button, Links
 
 # Up to N rows of each kind are shown, until the user asks for more.
 MOST_ROWS = 5
+# These are as red as a failing task, which is how the overview may show the same failures.
+FAILING_QUEUES = (Kind.FAILING_QUEUE, Kind.FREQUENT_FAILURES)
 
 
 class Row(NamedTuple):
@@ -53,7 +55,8 @@ def context(
 
     `retrying` names the failing tasks that have jobs with attempts left.
     """
-    visible = visibility.visible(Bar(pages.admin_site, request), findings)
+    bar = Bar(pages.admin_site, request)
+    visible = visibility.visible(bar, findings)
     hidden = Counter(one.kind for one in findings) - Counter(one.kind for one in visible)
     letters = _letters_of_failing_tasks(visible)
     visible = [one for one in visible if one is not letters.get(one.task)]
@@ -63,13 +66,17 @@ def context(
         for _kind, same in groupby(visible, lambda one: one.kind)
         for one in _in_steady_order([*same], most)
     ]
-    errors = _errors(
+    jobs = _failed_jobs(
         pages, request, [one.job for one in shown if one.job and DISPLAYS[one.kind].shows_error]
     )
     links = Links(pages)
     rows = []
     for finding in shown:
-        row = _row(links, request, finding, errors.get(finding.job, ""))
+        error = ""
+        if job := jobs.get(finding.job):
+            is_retrying = finding.task in retrying or job.state in UNFINISHED
+            error = _error(links, bar, finding, job, is_retrying=is_retrying)
+        row = _row(links, request, finding, error)
         if finding.kind == Kind.FAILING_TASK and finding.task in letters:
             dead = _row(links, request, letters[finding.task], "")
             row = _with_letters(row, dead, is_retrying=finding.task in retrying)
@@ -115,14 +122,12 @@ def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
         task = cells.link(links.url("job", "task", one.task), one.task.rpartition(".")[2])
         text = _("{figure}, last {task}") if shows_error else _("{figure}, mostly {task}")
         figure = format_html(text, figure=figure, task=task)
-    if error and kind == Kind.DEAD_LETTERS and one.figures["jobs"] > 1:
-        error = format_html(_("Latest: {}"), error)
     if error and words.detail:
         error = format_html("{}<div>{}</div>", error, words.detail)
     calm_style = "scheduled" if kind.level == Level.NOTE else "retrying"
     return Row(
         finding=one,
-        style="dead" if kind.is_urgent else calm_style,
+        style="dead" if kind.is_urgent or kind in FAILING_QUEUES else calm_style,
         is_dormant=wording.is_dormant(one),
         label=words.label,
         name=cells.link(links.subject(one), name),
@@ -147,10 +152,23 @@ def _names(one: Finding) -> tuple[str, str]:
     return one.subject or databases.current(), str(wording.SUBJECTS[about])
 
 
-def _errors(pages: BaseAdmin, request: HttpRequest, ids: list[int]) -> dict[int | None, str]:
-    """Return the last error of these jobs, masked for this user."""
+def _error(links: Links, bar: Bar, one: Finding, job: Job, *, is_retrying: bool) -> str:
+    """Return the error of a finding's latest job, and say that the others may have other causes."""
+    error = cells.error(job)
+    if one.kind == Kind.DEAD_LETTERS:
+        # Its figure already links to the causes.
+        return format_html(_("Latest: {}"), error) if one.figures["jobs"] > 1 else error
+    error = format_html(_("Latest: {}"), error)
+    if not is_retrying and bar.visible(DeadLetter, "deadletter_groups") is None:
+        return error
+    link = cells.link(links.causes(one, of_retries=is_retrying), _("See the causes"))
+    return format_html("{} {}", error, link)
+
+
+def _failed_jobs(pages: BaseAdmin, request: HttpRequest, ids: list[int]) -> dict[int | None, Any]:
+    """Return those of these jobs that have an error, which is masked for this user."""
     if not ids:
         return {}
     listing: Any = pages.admin_site.get_model_admin(Job)
     jobs = listing.get_queryset(request).order_by().filter(pk__in=ids).exclude(error_class="")
-    return {job.pk: cells.error(job) for job in listing.read(request, jobs)}
+    return {job.pk: job for job in listing.read(request, jobs)}
