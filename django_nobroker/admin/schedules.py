@@ -416,9 +416,9 @@ class ScheduleAdmin(BaseAdmin):
         if schedule.next_at is None:
             return _("Paused by %(who)s") % {"who": schedule.paused_by or "–"}
         shown = cells.when(Moment(schedule.next_at, schedule.now))
-        if not is_late(schedule):
-            return shown
-        return format_html("<strong>{}</strong> {}", _("Overdue"), shown)
+        if is_late(schedule):
+            shown = format_html("<strong>{}</strong> {}", _("Overdue"), shown)
+        return cells.labelled(_("next run"), shown)
 
     @admin.display(description=gettext_lazy("last run"))
     def last_run(self, schedule: Any) -> str:
@@ -427,10 +427,12 @@ class ScheduleAdmin(BaseAdmin):
             return "–"
         when = Moment(schedule.last_at, schedule.now).short if schedule.last_at else ""
         if schedule.last_state is None:
-            return cells.two_lines(when or "–", _("Details no longer kept"))
-        url = self.address("change", schedule.last_job, model="job")
-        state = Status(schedule.last_status).label
-        return cells.two_lines(format_html('<a href="{}">{}</a>', url, state), when)
+            shown = cells.two_lines(when or "–", _("Details no longer kept"))
+        else:
+            url = self.address("change", schedule.last_job, model="job")
+            state = Status(schedule.last_status).label
+            shown = cells.two_lines(format_html('<a href="{}">{}</a>', url, state), when)
+        return cells.labelled(_("last run"), shown)
 
     @admin.display(description=gettext_lazy("skipped"))
     def skips(self, schedule: Any) -> str:
@@ -442,7 +444,8 @@ class ScheduleAdmin(BaseAdmin):
         if schedule.skipped_for is not None:
             why = _("%(when)s: job %(job)s was unfinished")
         reason = why % {"when": when, "job": str(schedule.skipped_for)}
-        return cells.two_lines(figures.number(schedule.skipped), reason)
+        shown = cells.two_lines(figures.number(schedule.skipped), reason)
+        return cells.labelled(_("skipped"), shown)
 
     @admin.display(description=gettext_lazy("jobs"))
     def jobs(self, schedule: Schedule) -> str:

@@ -36,6 +36,7 @@ class RetryTests(Asking):
         self.assertContains(question, "2 selected jobs will be skipped")
         self.assertContains(question, "“Run now”")
 
+    @mock.patch("django_nobroker.admin.changelist.mixed_causes.MOST_READ", 5)
     def test_confirmation_of_many_jobs_counts_them_by_queue_and_error(self):
         jobs = [*dead(6), *dead(3, error_class="KeyError"), *dead(2, queue="sync")]
         dead()  # not selected
@@ -95,7 +96,7 @@ class RetryTests(Asking):
         self.assertEqual(
             self.told(response),
             [
-                "The job is ready again.",
+                "1 job is ready again.",
                 "1 job had already been retried, so it was not retried twice.",
                 "2 jobs were skipped because they changed in the meantime.",
             ],
@@ -170,7 +171,7 @@ class OtherTests(Asking):
     def test_discard_deletes_and_logs_the_job(self):
         jobs = dead(2)
         response = self.answer(self.ask("discard", jobs[:1]))
-        self.assertEqual(self.told(response), ["The job was discarded."])
+        self.assertEqual(self.told(response), [f"Job #{jobs[0].pk} was discarded."])
         self.assertEqual(Job.objects.get(), jobs[1])
         self.assertEqual(LogEntry.objects.get().action_flag, DELETION)
 

@@ -27,6 +27,17 @@ class ChangedJobTests(AskingMixin, TestCase):
             self.client.post(url, {"state": "ready", "confirmed": "yes"})
         self.assertEqual(self.states(), ["leased"])
 
+    def test_retry_spares_a_job_that_dies_again_during_the_request(self):
+        [job], do = dead(), Operation.do
+
+        def die_first(*args, **kwargs):
+            alter(job, fence=2)
+            return do(*args, **kwargs)
+
+        with mock.patch.object(Operation, "do", die_first):
+            self.client.post(reverse("admin:nobroker_job_act", args=[job.pk, "retry"]))
+        self.assertEqual(self.states(), ["dead"])
+
     def test_discard_spares_a_job_that_has_died_again_since_the_confirmation(self):
         jobs = dead(3)
         question = self.ask("discard", jobs)

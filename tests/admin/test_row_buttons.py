@@ -1,5 +1,6 @@
 """Retry and Discard in each row of the dead letters."""
 
+import re
 from unittest import mock
 
 from django.contrib.admin.models import LogEntry
@@ -32,7 +33,7 @@ class RowButtonTests(RowCase):
         url = f"{LETTERS}?queue=emails"
         answer = self.press_in_row(self.client.get(url), "retry", job)
         self.assertRedirects(answer, url)
-        self.assertContains(answer, f"Job {job.pk} is ready again.")
+        self.assertContains(answer, f"Job #{job.pk} is ready again.")
         self.assertEqual(self.states(), ["ready", "dead"])
         self.assertEqual(LogEntry.objects.get().object_id, str(job.pk))
 
@@ -45,6 +46,27 @@ class RowButtonTests(RowCase):
         self.assertRedirects(self.confirm(question), url)
         self.assertEqual(Job.objects.get(), other)
         self.assertEqual(LogEntry.objects.get().object_id, str(job.pk))
+
+    def test_messages_name_the_job_and_its_task(self):
+        first, second = dead(2, task="shop.charge")
+        page = self.client.get(LETTERS)
+        answer = self.press_in_row(page, "retry", first)
+        self.assertContains(answer, f">Job #{first.pk} (charge) is ready again.<")
+        # For themes whose own messages can't be kept in view.
+        self.assertContains(answer, f'data-text="Job #{first.pk} (charge) is ready again."')
+        answer = self.confirm(self.press_in_row(page, "discard", second))
+        self.assertContains(answer, f"Job #{second.pk} (charge) was discarded.")
+
+    def test_buttons_lead_to_the_next_row_or_from_the_last_to_the_one_before(self):
+        last, middle, first = (str(job.pk) for job in dead(3))
+        text = self.client.get(LETTERS).text
+        rows = re.findall(r'id="job-(\d+)".*?formaction="#job-(\d+)".*?formaction="#job-\2"', text)
+        self.assertEqual(rows, [(first, middle), (middle, last), (last, middle)])
+
+    def test_column_of_buttons_is_a_name_that_works_for_any_job(self):
+        [job] = dead()
+        cl = self.client.get(LETTERS).context["cl"]
+        self.assertEqual(getattr(cl.model_admin, cl.list_display[-1])(job), "")
 
     def test_buttons_return_to_the_list_of_a_cause_or_search(self):
         outage(unavailable=5, unpaid=1)

@@ -14,10 +14,10 @@ class DatabaseTests(LedgerMixin, BrowserTestCase):
         databases = page.locator(".nobroker-databases")
         databases.get_by_text("Database:").click()
         databases.get_by_role("link", name="ledger").click()
-        page.locator("#result_list").get_by_role("link", name="7", exact=True).click()
+        page.locator("#result_list").get_by_role("link", name="#7", exact=True).click()
         self.see(databases.locator("[aria-current]")).to_have_text("ledger")
         self.see(page.locator("#content")).to_contain_text("ledger.Declined")
         page.get_by_role("button", name="Retry").click()
-        self.see(page.get_by_text("The job is ready again.")).to_be_visible()
+        self.see(page.get_by_text("Job #7 is ready again.")).to_be_visible()
         states = [Job.objects.using(alias).get().state for alias in ("default", "ledger")]
         self.assertEqual(states, ["dead", "ready"])

@@ -52,7 +52,7 @@ class LiveTests(BrowserTestCase):
         self.see(page.locator(".field-shown_state")).to_have_text("Running 70%")
         page.locator("button[name=index]").click()
         page.get_by_role("button", name="Cancel the job").click()
-        self.see(page.get_by_text("The job was cancelled.")).to_be_visible()
+        self.see(page.get_by_text(f"Job #{self.job.pk} was cancelled.")).to_be_visible()
         self.assertEqual(Job.objects.get(state="cancelled"), self.job)
 
     def test_focused_button_stays_with_its_queue_when_one_is_added(self):

@@ -39,7 +39,7 @@ class NightShiftTests(BrowserTestCase):
         page.get_by_role("link", name="By cause", exact=True).click()
         page.get_by_role("link", name="ValueError", exact=True).click()
         letter = Job.objects.dead().get()
-        page.get_by_role("link", name=str(letter.pk), exact=True).click()
+        page.get_by_role("link", name=f"#{letter.pk}", exact=True).click()
         self.see(page.get_by_text("no such address").first).to_be_visible()
 
         self.press(page, "Edit payload")
@@ -122,7 +122,7 @@ class NightShiftTests(BrowserTestCase):
             return sent;
         }"""
         self.assertEqual(page.get_by_role("button", name="Retry").evaluate(twice), [True, False])
-        self.see(page.get_by_text("The job is ready again.")).to_be_visible()
+        self.see(page.get_by_text("is ready again.")).to_be_visible()
 
     def test_first_screen_of_a_phone_has_a_whole_job(self):
         bury(in_task_group, "down")

@@ -1,5 +1,6 @@
 """Clearing dead letters one by one, from a filtered list."""
 
+from itertools import product
 from unittest import mock
 
 from django.contrib.admin.models import LogEntry
@@ -17,6 +18,17 @@ NOTE_SUBMISSIONS = """() => {
         if (!event.defaultPrevented) sent.push(event.target.id || event.target.className);
         event.preventDefault();
     });
+}"""
+
+# Shows the table as it is just after it has loaded, and keeps it so.
+REWIND_ANIMATIONS = """() => {
+    const table = document.getElementById("result_list");
+    table.replaceWith(table);
+    document.getAnimations().forEach(animation => animation.pause());
+}"""
+IS_CLICKABLE = """button => {
+    const {x, y, width, height} = button.getBoundingClientRect();
+    return document.elementFromPoint(x + width / 2, y + height / 2) === button;
 }"""
 
 
@@ -39,7 +51,7 @@ class RowButtonTests(BrowserTestCase):
     def assert_on_list(self, page, message):
         self.see(page.get_by_text(message)).to_be_visible()
         page.wait_for_load_state()
-        self.assertEqual(page.url, self.url)
+        self.assertEqual(page.url.partition("#")[0], self.url)
 
     def assert_clears_two_jobs(self, page, tick=lambda: None):
         tick()
@@ -48,7 +60,7 @@ class RowButtonTests(BrowserTestCase):
         tick()
         self.button(page, "Discard…", self.second).click()
         page.get_by_role("button", name="Discard the job").click()
-        self.assert_on_list(page, "The job was discarded.")
+        self.assert_on_list(page, f"Job #{self.second.pk} was discarded.")
         self.assertEqual(Job.objects.get(state="ready"), self.first)
         self.assertNotIn(self.second, Job.objects.all())
         self.assertEqual(Job.objects.dead().count(), 4)
@@ -100,6 +112,42 @@ class RowButtonTests(BrowserTestCase):
             page.mouse.down(click_count=count)
             page.mouse.up(click_count=count)
             self.assertEqual(page.evaluate("sent"), sent)
+
+    def test_rows_far_down_are_retried_without_scrolling(self):
+        self.enterContext(mock.patch.object(DeadLetterAdmin, "list_per_page", 50))
+        dead(55)
+        user = root()
+        for width, scripts in product((390, 1366), (True, False)):
+            with self.subTest(width=width, scripts=scripts):
+                size = {"width": width, "height": 768}
+                page = self.open(user=user, viewport=size, java_script_enabled=scripts)
+                page.goto(self.url)
+                jobs = list(Job.objects.dead().filter(queue="emails")[29:32])
+                self.button(page, "Retry", jobs[0]).scroll_into_view_if_needed()
+                for job in jobs:
+                    self.see(self.button(page, "Retry", job)).to_be_in_viewport(ratio=0.99)
+                    self.button(page, "Retry", job).click()
+                    message = page.get_by_text(f"Job #{job.pk} is ready again.")
+                    self.see(message).to_be_in_viewport(ratio=0.99)
+
+    def test_reloaded_list_ignores_clicks_at_first_without_javascript(self):
+        page = self.open_list(java_script_enabled=False)
+        self.button(page, "Retry", self.first).click()
+        self.assert_on_list(page, "is ready again.")
+        button = self.button(page, "Retry", self.second)
+        button.hover()
+        page.evaluate(REWIND_ANIMATIONS)
+        self.assertFalse(button.evaluate(IS_CLICKABLE))
+        page.evaluate("document.getAnimations().forEach(animation => animation.finish())")
+        self.assertTrue(button.evaluate(IS_CLICKABLE))
+
+    def test_result_is_in_view_under_a_theme_with_its_own_messages(self):
+        page = self.open_list()
+        self.button(page, "Retry", self.first).click()
+        self.assert_on_list(page, "is ready again.")
+        self.see(page.locator(".nobroker-result")).to_be_hidden()
+        page.locator(".messagelist").evaluate("list => list.className = ''")
+        self.see(page.locator(".nobroker-result")).to_be_in_viewport(ratio=0.99)
 
     def test_stale_page_does_not_run_a_job_again(self):
         page = self.open_list()

@@ -166,7 +166,7 @@ class RequestTests(TestCase):
         WorkerProcess.objects.update(running=1)
         self.assertContains(self.client.get(page), stop)
         response = self.client.post(stop, {"state": "cancelled", "confirmed": "yes"}, follow=True)
-        self.assertContains(response, "The job was told to stop.")
+        self.assertRegex(response.text, f"Job #{self.job.id}.* was told to stop.")
         self.assertNotContains(response, stop)
         self.assertTrue(self.is_requested(self.job))
 

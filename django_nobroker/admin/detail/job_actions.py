@@ -1,7 +1,8 @@
 """Actions on a single job, from its page.
 
 POST only. The job must still be in the state that the user saw: someone who cancels a waiting job
-may not want to cancel a running one.
+may not want to cancel a running one. Nor may it have run or ended since, even if it is back in that
+state: a second retry would repeat its work.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from django.utils.translation import gettext as _
 from ...exceptions import NobrokerError
 from ...models import Job, State, WorkerProcess
 from ...reports.access import may
-from ...reports.figures import counted
 from ...reports.jobs import steps
 from ...reports.jobs.states import status_of
 from ...transitions import termination
+from ..display import cells
 from ..operations import (
     CANCEL,
     DISCARD,
@@ -60,6 +61,18 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
     ]
 
 
+def seen_fields(job: Job) -> dict[str, str]:
+    """Return the hidden fields by which an action notices that its page is stale."""
+    # A job that is cancelled again before it has started keeps its fence.
+    ended = job.finished_at.timestamp() if job.finished_at else ""
+    return {"state": job.state, "seen": f"{job.fence}_{ended}"}
+
+
+def _is_stale(request: HttpRequest, job: Job) -> bool:
+    """Return whether the job differs from what the form has seen. Each field is optional."""
+    return any(request.POST.get(name, value) != value for name, value in seen_fields(job).items())
+
+
 def _may_still_run(job: Job) -> bool:
     if not job.leased_by or termination.request_of(job):
         return False
@@ -84,8 +97,7 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
     job = page.find(request, str(pk))
     if job is None:
         return page.missing(request, pk)
-    seen = request.POST.get("state", job.state)
-    if job.state != seen or seen not in operation.states:
+    if _is_stale(request, job) or job.state not in operation.states:
         return _refused(page, request, job, operation)
     if operation.loses and "confirmed" not in request.POST:
         return _question(page, request, job, operation)
@@ -94,7 +106,7 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
         for errors in form.errors.values():
             messages.error(request, " ".join(map(str, errors)))
         return redirect(page.address_of(request, "change", pk))
-    jobs = Job.objects.using(job._state.db).filter(pk=pk, state=seen)
+    jobs = Job.objects.using(job._state.db).filter(pk=pk, state=job.state, fence=job.fence)
     note = operation.note(jobs)
     try:
         if not operation.do(request, jobs, form.cleaned_data).changed:
@@ -102,7 +114,7 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
     except NobrokerError as error:
         messages.error(request, str(error))
         return redirect(page.address_of(request, "change", pk))
-    messages.success(request, f"{counted(operation.done, 1)} {note}".strip())
+    messages.success(request, f"{operation.done_to(job)} {note}".strip())
     is_gone = operation.flag == DELETION
     return redirect(
         page.originating_list(request)[0] if is_gone else page.address_of(request, "change", pk)
@@ -116,7 +128,7 @@ def _question(
         **operation.asked(1),
         "title": title(job),
         "summary": operation.note(Job.objects.using(job._state.db).filter(pk=job.pk)),
-        "fields": [("state", job.state), ("confirmed", "yes")],
+        "fields": [*seen_fields(job).items(), ("confirmed", "yes")],
         "back": page.address_of(request, "change", job.pk),
     }
     return page.show(request, job, "question", context)
@@ -128,10 +140,20 @@ def _refused(
     now = page.find(request, str(job.pk))
     if now is None:
         return page.missing(request, job.pk)
-    text = _(
-        "Nothing was done because %(job)s changed in the meantime. Its state is now “%(state)s”."
-    )
-    text %= {"job": job, "state": status_of(now, now.now).label}
-    is_same = now.state == request.POST.get("state", job.state) == State.CANCELLED
-    messages.warning(request, operation.refusal if is_same and operation.refusal else text)
+    is_same_state = now.state == request.POST.get("state", job.state)
+    if is_same_state and _is_stale(request, now):
+        text = _(
+            "Nothing was done because job %(job)s ran or was retried in the meantime. "
+            "Its state is “%(state)s” again."
+        )
+    else:
+        text = _(
+            "Nothing was done because job %(job)s changed in the meantime. "
+            "Its state is now “%(state)s”."
+        )
+    text %= {"job": cells.job_name(job), "state": status_of(now, now.now).label}
+    is_unchanged = is_same_state and not _is_stale(request, now)
+    if is_unchanged and now.state == State.CANCELLED and operation.refusal:
+        text = operation.refusal
+    messages.warning(request, text)
     return redirect(page.address_of(request, "change", job.pk))

@@ -9,9 +9,11 @@ from typing import Any
 
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
+from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from ... import conf
+from ...models import Job
 from ...reports.figures import Moment
 from ...reports.jobs.states import Status
 from ...reports.jobs.summaries import crash_note
@@ -37,17 +39,36 @@ def work(task: str, queue: str) -> SafeString:
 
 def short_names(paths: Iterable[str]) -> dict[str, SafeString]:
     """Return the last part of each path, unless another shares it. The tooltip has all parts."""
-    last = {path: path.rpartition(".")[2] or path or "–" for path in paths}
+    last = {path: path.rpartition(".")[2] or path for path in paths}
     uses, html = Counter(last.values()), '<span class="nobroker-name" title="{}">{}</span>'
     return {
-        path: format_html(html, path, name if uses[name] == 1 else path)
+        path: format_html(html, path, name if uses[name] == 1 else path) if path else SafeString()
         for path, name in last.items()
     }
+
+
+def job_name(job: Job) -> str:
+    """Return a job's ID and its task or handler as plain text, such as "#12 (send_invoice)"."""
+    name = task_or_handler(job.task, job.queue).rpartition(".")[2]
+    return f"#{job.pk} ({name})" if name else f"#{job.pk}"
+
+
+def call(name: str, job: Any) -> SafeString:
+    """Return a name, which may be empty, and the arguments of a summarized job in brackets."""
+    text = job.summary.arguments
+    # The note that stands for a large payload has its own.
+    text = text if job.small_payload is None else f"({text})"
+    return format_html('{}<code class="nobroker-arguments">{}</code>', name, text)
 
 
 def two_lines(first: Any, second: Any) -> SafeString:
     """Return a cell with a small, muted second line."""
     return format_html('{}<br><span class="small quiet">{}</span>', first, second)
+
+
+def labelled(label: str, content: str) -> SafeString:
+    """Return a cell that names its column on a phone, where rows are cards without a header."""
+    return format_html('<span data-label="{}">{}</span>', capfirst(label), content)
 
 
 def link(url: str, text: str) -> SafeString:
