@@ -4,7 +4,6 @@ The mail server closed its connections, the warehouse is down for maintenance, a
 picture that is none. Always the same night, as long ago as it was.
 """
 
-import json
 import math
 import random
 from collections import Counter
@@ -20,7 +19,7 @@ from django_nobroker import Batch, Limit, Queue, Rate, transitions
 from django_nobroker.models import Attempt, Job, Minute, QueueControl, Schedule, WorkerProcess
 from tests.gates.base import admit
 
-from .troubles import TROUBLES, WORKERS, attempts_of, letters
+from .troubles import TROUBLES, WORKERS, attempts_of, call, letters
 
 HANDLERS = {
     "emails": "testproject.shop.jobs.send_mail",
@@ -38,6 +37,13 @@ QUEUES = {
 # The number of the first job: the shop has been open for a while.
 FIRST = 481_200
 TASK = "shop.tasks.invoice"
+# The main task of each queue.
+TASKS = {
+    "emails": "shop.tasks.send_mail",
+    "newsletter": "shop.tasks.ask_for_review",
+    "thumbnails": "shop.tasks.make_thumbnail",
+    "webhooks": "shop.tasks.announce_order",
+}
 
 
 def fall():
@@ -126,7 +132,7 @@ def waiting(now):
             due = now + timedelta(seconds=delay * (number + 1))
             yield Job(
                 queue=queue,
-                payload_text=json.dumps({"order": 90_500 + number}),
+                **call(TASKS[queue], order=90_500 + number),
                 subject=f"shop.order:{90_500 + number}",
                 available_at=due,
                 created_at=min(due, now - timedelta(seconds=5)),
@@ -137,13 +143,13 @@ def failing(now):
     """Yield what waits for another attempt, because others are still down."""
     for queue, count, error, message in (
         ("emails", 40, "builtins.ConnectionRefusedError", "mail.shop.example:587 refused"),
-        ("webhooks", 7, "shop.jobs.WebhookFailed", "The warehouse answered 503."),
+        ("webhooks", 7, "shop.tasks.WebhookFailed", "The warehouse answered 503."),
     ):
         for number in range(count):
             created = now - timedelta(seconds=20 * number + 30)
             yield Job(
                 queue=queue,
-                payload_text=json.dumps({"order": 90_600 + number}),
+                **call(TASKS[queue], order=90_600 + number),
                 subject=f"shop.order:{90_600 + number}",
                 attempts=5,
                 max_attempts=20,
@@ -158,10 +164,10 @@ def failing(now):
 def running(now):
     """Yield what the workers do just now."""
     begun = now - timedelta(seconds=1)
-    for number, queue in enumerate(("thumbnails", "webhooks", "thumbnails", "emails", "webhooks")):
+    for number, queue in enumerate(("emails", "webhooks", "webhooks", "emails", "webhooks")):
         yield Job(
             queue=queue,
-            payload_text=json.dumps({"product": 400 + number, "width": 480}),
+            **call(TASKS[queue], order=90_700 + number),
             state="leased",
             attempts=1,
             fence=1,
@@ -188,8 +194,7 @@ def invoices(now, chance):
         ended = {"state": "done", "leased_at": start, "finished_at": end}
         yield Job(
             queue="emails",
-            task=TASK,
-            payload_text=json.dumps({"args": [], "kwargs": {"order": 900 - number, "token": "x"}}),
+            **call(TASK, order=900 - number),
             created_at=end,
             **{"attempts": 1 + (number % 9 == 8)} | (unfinished[number] if number < 3 else ended),
         )
@@ -200,9 +205,10 @@ def done(now, chance):
     for number in range(600):
         ended = now - timedelta(minutes=90 * chance.random(), seconds=2)
         begun = ended - timedelta(seconds=0.5)
+        queue = chance.choice(tuple(HANDLERS))
         yield Job(
-            queue=chance.choice(tuple(HANDLERS)),
-            payload_text=json.dumps({"order": 89_000 + number}),
+            queue=queue,
+            **call(TASKS[queue], order=89_000 + number),
             subject=f"shop.order:{89_000 + number}",
             state="done",
             attempts=1,

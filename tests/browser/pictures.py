@@ -15,6 +15,7 @@ UNUSED = (
     "action-log",
     "batches",
     "blocked",
+    "causes",
     "failing",
     "graph",
     "keys",

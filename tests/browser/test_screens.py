@@ -4,6 +4,7 @@ from functools import cached_property, partial
 from unittest import skipIf
 
 import django
+from django.contrib.auth.models import User
 from django.test import override_settings
 from django.utils import timezone
 
@@ -11,6 +12,7 @@ from django_nobroker import transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, KeyControl, Minute, Schedule, WorkerProcess
 from django_nobroker.transitions import periodic
+from testproject.shop.models import Order
 from tests.gates.base import admit
 
 from . import axe, night
@@ -58,6 +60,7 @@ class ScreenTests(BrowserTestCase):
             ),
             "payload": self.change_payload,
             "retry": self.ask_to_retry,
+            "causes": self.ask_to_retry_two_causes,
             # Last, so that the pictures of the other screens don't show the import.
             "batch": lambda: self.go("batchrecord_change", self.workflow[0].id),
             "graph": lambda: self.go("job_graph", self.workflow[1].pk),
@@ -98,12 +101,16 @@ class ScreenTests(BrowserTestCase):
         Job.objects.filter(state="leased").update(lease_expires_at=Ahead(600))
         Schedule.objects.update(skipped=0, skipped_at=None)
         periodic.resume_schedule("default", "tidy")
+        Schedule.objects.update(next_at=Ahead(600))
         KeyControl.objects.update(paused_until=None, override=None)
         earlier = Job.objects.dead().exclude(task__endswith="publish_prices")
         earlier.update(finished_at=Ahead(-8 * 24 * 3600))
         transitions.resume("default", "newsletter")
         flood = Job.objects.filter(queue="newsletter", state="ready")
-        flood.update(task=self.slow_task, available_at=Ahead(-400))
+        flood.update(available_at=Ahead(-400))
+        # With two tasks in equal parts, there is none to throttle.
+        ids = list(flood.values_list("pk", flat=True))
+        flood.filter(pk__in=ids[::2]).update(task=self.slow_task)
         self.go("joboverview_changelist")
 
     def change_payload(self):
@@ -120,6 +127,11 @@ class ScreenTests(BrowserTestCase):
         row = self.page.get_by_role("row").filter(has_text="503 Service Unavailable")
         row.get_by_role("button", name="Retry all").click()
         self.see(self.page.get_by_role("button", name="Retry 38 jobs")).to_be_visible()
+
+    def ask_to_retry_two_causes(self):
+        self.page.goto(f"{self.address('nobroker_deadletter_changelist')}?queue=webhooks")
+        self.page.get_by_role("button", name="Retry all").click()
+        self.see(self.page.get_by_text("2 different causes")).to_be_visible()
 
     @skipIf(django.VERSION < (6, 0), "Django 5.2 itself does not underline links within text.")
     def test_no_screen_has_an_accessibility_fault(self):
@@ -152,9 +164,27 @@ class ScreenTests(BrowserTestCase):
                 show()
                 width = self.page.evaluate("document.documentElement.scrollWidth")
                 self.assertLessEqual(width, PHONE["width"])
-                # These are Django's own tables, which scroll.
-                if name not in ("workers", "schedules"):
+                # This is Django's own table, which scrolls.
+                if name != "workers":
                     self.assertEqual(self.page.evaluate(OFF_SCREEN), [])
+
+    def test_confirmation_of_twelve_jobs_is_short_on_a_phone(self):
+        letters = Job.objects.dead().filter(queue="webhooks").order_by("pk")
+        unpaid, *_ = ids = list(letters.values_list("pk", flat=True))
+        letters.exclude(pk__in=[unpaid, *ids[-11:]]).delete()
+        self.page.set_viewport_size({"width": 390, "height": 844})
+        self.ask_to_retry_two_causes()
+        self.see(self.page.get_by_text("Retry 12 jobs?")).to_be_visible()
+        self.assertLess(self.page.evaluate("document.documentElement.scrollHeight"), 1100)
+
+    def test_jobs_of_an_order_fit_a_phone(self):
+        order = Order.objects.create(customer=User.objects.get())
+        Job.objects.filter(pk=self.letter.pk).update(subject=f"shop.order:{order.pk}")
+        self.page.set_viewport_size(PHONE)
+        self.page.goto(self.address("shop_order_change", order.pk))
+        state = self.page.locator(".nobroker-jobs td", has_text="Dead")
+        box = state.bounding_box()
+        self.assertLessEqual(box["x"] + box["width"], PHONE["width"])
 
     def test_search_on_a_phone_shows_its_box_and_two_results(self):
         self.page.set_viewport_size({"width": 390, "height": 844})

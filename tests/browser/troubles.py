@@ -11,7 +11,7 @@ WORKERS = ("web-1", "web-2")
 RUN = timedelta(seconds=0.4)
 TRACEBACK = """\
 Traceback (most recent call last):
-  File "/srv/shop/jobs.py", line {line}, in {function}
+  File "/srv/shop/tasks.py", line {line}, in {function}
     {code}
 {error}
 """
@@ -28,10 +28,10 @@ class Trouble:
     first: int
     last: int
     attempts: int
-    payload: Mapping
+    task: str
+    kwargs: Mapping
     # Where it was raised: line, function, code.
     frame: tuple
-    task: str = ""
     # The error that it wraps.
     behind: str = ""
 
@@ -45,31 +45,34 @@ TROUBLES = (
         first=61,
         last=19,
         attempts=5,
-        payload={"mail": "confirmation", "user": 4100, "order": 90210},
+        task="shop.tasks.send_mail",
+        kwargs={"mail": "confirmation", "user": 4100, "order": 90210},
         frame=(44, "send_mail", "EmailMessage(subject, body, to=[user.email]).send()"),
     ),
     Trouble(
         "webhooks",
-        "shop.jobs.WebhookFailed",
+        "shop.tasks.WebhookFailed",
         "Could not announce order {order}",
         behind="requests.exceptions.HTTPError: 503 Service Unavailable",
         count=38,
         first=74,
         last=3,
         attempts=8,
-        payload={"order": 90170, "url": "https://warehouse.example/orders", "token": "wh_51Hx"},
+        task="shop.tasks.announce_order",
+        kwargs={"order": 90170},
         frame=(61, "announce_order", "response.raise_for_status()"),
     ),
     Trouble(
         "webhooks",
-        "shop.jobs.WebhookFailed",
+        "shop.tasks.WebhookFailed",
         "Could not announce order {order}",
         behind="requests.exceptions.HTTPError: 402 Payment Required",
         count=9,
         first=240,
         last=12,
         attempts=8,
-        payload={"order": 90020, "url": "https://warehouse.example/orders", "token": "wh_51Hx"},
+        task="shop.tasks.announce_order",
+        kwargs={"order": 90020},
         frame=(61, "announce_order", "response.raise_for_status()"),
     ),
     Trouble(
@@ -80,7 +83,8 @@ TROUBLES = (
         first=412,
         last=35,
         attempts=1,
-        payload={"product": 318, "width": 480},
+        task="shop.tasks.make_thumbnail",
+        kwargs={"product": 318, "width": 480},
         frame=(58, "make_thumbnail", 'raise Reject(f"{name} is not a picture.")'),
     ),
     Trouble(
@@ -91,9 +95,9 @@ TROUBLES = (
         first=190,
         last=171,
         attempts=3,
-        payload={"args": [["kim@example.org"], "Pears are in"], "kwargs": {"message": "Dear Kim"}},
-        frame=(23, "email_users", "return send_mail(subject, message, None, emails)"),
         task="testproject.shop.tasks.email_users",
+        kwargs={"emails": ["kim@example.org"], "subject": "Pears are in", "message": "Dear Kim"},
+        frame=(23, "email_users", "return send_mail(subject, message, None, emails)"),
     ),
     Trouble(
         "emails",
@@ -103,10 +107,17 @@ TROUBLES = (
         first=655,
         last=98,
         attempts=1,
-        payload={"mail": "welcome", "user": 17},
+        task="shop.tasks.send_mail",
+        kwargs={"mail": "welcome", "user": 17},
         frame=(40, "send_mail", 'raise Reject("The customer has left.")'),
     ),
 )
+
+
+def call(task, **kwargs):
+    """Return the columns of a job that calls a task."""
+    payload = {"args": [], "kwargs": kwargs}
+    return {"task": task, "backend": "default", "payload_text": json.dumps(payload)}
 
 
 def letters(trouble, now, chance):
@@ -116,22 +127,20 @@ def letters(trouble, now, chance):
     for number, ago in enumerate(reversed(ends)):
         died = now - timedelta(minutes=ago)
         began = died - before_the_end(trouble.attempts, 1) - RUN
-        payload = {
+        kwargs = {
             key: value + number if key in {"order", "user"} else value
-            for key, value in trouble.payload.items()
+            for key, value in trouble.kwargs.items()
         }
-        order = payload.get("order")
+        order = kwargs.get("order")
         message = trouble.message.format(order=order)
         letter = Job(
             queue=trouble.queue,
-            task=trouble.task,
-            backend="default" if trouble.task else "",
-            payload_text=json.dumps(payload),
+            **call(trouble.task, **kwargs),
             state="dead",
             attempts=trouble.attempts,
             max_attempts=max(3, trouble.attempts),
             fence=2 * trouble.attempts,
-            job_id=f"confirmation-{order}" if "mail" in payload and order else None,
+            job_id=f"confirmation-{order}" if "mail" in kwargs and order else None,
             subject=f"shop.order:{order}" if order else None,
             error_class=trouble.error,
             last_error=f"{trouble.error.rpartition('.')[2]}: {message}",
