@@ -25,7 +25,7 @@ class WayBackTests(TestCase):
     def opened(self, url, job):
         """Return the page of a job, by its link in a list."""
         text = self.client.get(url).content.decode()
-        return self.client.get(unescape(re.search(f'href="([^"]+)">{job.pk}</a>', text)[1]))
+        return self.client.get(unescape(re.search(f'href="([^"]+)">#{job.pk}</a>', text)[1]))
 
     def back(self, response):
         return response.context["tools"][0][0]

@@ -69,7 +69,7 @@ class LiveTests(BrowserTestCase):
         self.mail.enqueue("other")
         alter(self.mail.lease_one(), leased_by="another worker")
         page.get_by_role("link", name="1 of 1", exact=True).click()
-        self.see(page.locator(".field-job")).to_have_text([str(self.job.pk)])
+        self.see(page.locator(".field-job")).to_have_text([f"#{self.job.pk}"])
 
     def test_refresh_resumes_after_an_outage_and_warns_after_logout(self):
         page = self.visit("queuecontrol_change", "mail")
