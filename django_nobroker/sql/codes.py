@@ -20,12 +20,15 @@ SQLITE_FULL = 13
 # PostgreSQL's class of the errors that a function or trigger raises.
 _RAISED = "P0"
 # MySQL's drivers raise these as OperationalError: an unknown column, two kinds of invalid value,
-# a trigger's SIGNAL, and a failed CHECK on MySQL and on MariaDB.
-_MYSQL_STATEMENT_CODES = (1054, 1292, 1366, 1644, 3819, 4025)
+# and a trigger's SIGNAL.
+_MYSQL_STATEMENT_CODES = (1054, 1292, 1366, 1644)
 
 
 def sqlstate(error: Error) -> str | None:
     """Return the code of an error, from psycopg 3 or 2."""
+    if mysql_code(error) is not None:
+        # PyMySQL reports an SQLSTATE too, but with other values.
+        return None
     cause = error.__cause__
     return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 

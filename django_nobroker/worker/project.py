@@ -82,8 +82,8 @@ def warning_of_errors(what: str) -> Iterator[None]:
             return
         logs.enable()
         logger.warning(
-            "%s: %s. Jobs will run without the signal receivers that it connects. Run manage.py "
-            "check for the traceback.",
+            "%s: %s. Workers run jobs without the signal receivers that it connects. Run "
+            "manage.py check for the traceback.",
             what,
             first_line(Redactor(conf.current().secret_keys).hide(Failure.of(error).message)),
         )

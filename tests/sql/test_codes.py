@@ -84,3 +84,10 @@ class WithoutCodeTests(SimpleTestCase):
     def test_only_the_whole_phrase_is_a_conflict(self):
         self.assertTrue(SQLite().is_conflict(OperationalError("stream error: database is locked")))
         self.assertFalse(SQLite().is_conflict(OperationalError("no such column: locked_until")))
+
+
+class PyMySQLTests(SimpleTestCase):
+    def test_mysql_code_counts_although_the_driver_reports_an_sqlstate(self):
+        error = OperationalError(1054, "Unknown column 'subject'")
+        error.__cause__ = type("Cause", (Exception,), {"sqlstate": "42S22"})()
+        self.assertTrue(migrating.is_missing_table_or_column(error))

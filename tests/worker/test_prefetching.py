@@ -44,10 +44,10 @@ class ClaimTests(TestCase):
     def test_default_applies_for_a_while_after_a_gated_job(self):
         with mock.patch.object(prefetching, "AFTER_GATED", DEADLINE):
             bench, [claimed] = bench_with_backlog(0.5, 1, limit=Limit(1, key="erp"))
-        self.assertEqual(bench.claimed_jobs.rules.ahead, 0.1)
+        self.assertEqual(bench.claimed_jobs.prefetch_rules.ahead, 0.1)
         with mock.patch.object(prefetching, "AFTER_GATED", 0.0):
-            bench.claimed_jobs.rules.note_claimed([claimed])
-        self.assertEqual(bench.claimed_jobs.rules.ahead, 0.5)
+            bench.claimed_jobs.prefetch_rules.note_claimed([claimed])
+        self.assertEqual(bench.claimed_jobs.prefetch_rules.ahead, 0.5)
 
     def test_last_attempt_is_not_prefetched(self):
         self.assertEqual(len(bench_with_backlog(0.5, max_attempts=1)[1]), 1)
