@@ -1,11 +1,16 @@
 """The suite's own runner."""
 
+import os
+import signal
+import sys
 import tempfile
 from pathlib import Path
+from subprocess import TimeoutExpired
+from unittest import skipUnless
 
 from django.test import SimpleTestCase, TestCase, tag
 
-from tests.support.processes import alone, spawn
+from tests.support.processes import alone, environment, spawn
 from tests.support.runner import Runner
 from tests.support.work import DEADLINE
 
@@ -24,6 +29,35 @@ class Hanging(unittest.TestCase):
 class AlsoHanging(Hanging):
     pass
 """
+# One process of the pool fails while the other handles SIGTERM, as a worker does.
+FAILING = """
+import signal, threading, time, unittest
+from pathlib import Path
+from tests.support.runner import ThenAloneSuite
+
+STARTED = Path(__file__).with_name("started")
+
+class Busy(unittest.TestCase):
+    def test_1_handles_sigterm(self):
+        signalled = threading.Event()
+        signal.signal(signal.SIGTERM, lambda *args: signalled.set())
+        STARTED.touch()
+        while not signalled.is_set() and not ThenAloneSuite.is_stopping.value:
+            time.sleep(0.01)
+
+    def test_2_never_starts(self):
+        pass
+
+class Failing(unittest.TestCase):
+    def test_fails(self):
+        while not STARTED.exists():
+            time.sleep(0.01)
+        self.fail()
+
+class Later(unittest.TestCase):
+    def test_never_starts(self):
+        pass
+"""
 
 
 @alone
@@ -41,6 +75,25 @@ class TimeLimitTests(SimpleTestCase):
                 title = r"\nERROR: \S*Hanging\.test_forever is still running after 1 s"
                 self.assertRegex(output, title)
                 self.assertRegex(output, r'test_hanging.py", line \d+ in test_forever')
+
+
+@alone
+@tag("any-database")
+@skipUnless(sys.platform == "linux", "Only Linux runs tests in parallel.")
+class FailFastTests(SimpleTestCase):
+    def test_run_ends_although_another_process_handles_sigterm(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        Path(folder, "test_failing.py").write_text(FAILING)
+        options = ("--no-bootstrap", "--parallel=2", "--failfast")
+        env = environment() | {"NOBROKER_TEST_RECORDS": ""}
+        run = self.enterContext(spawn("runtests.py", *options, folder, env=env, process_group=0))
+        try:
+            output, _ = run.communicate(timeout=DEADLINE)
+        except TimeoutExpired:
+            os.killpg(run.pid, signal.SIGKILL)
+            raise
+        self.assertEqual(run.returncode, 1)
+        self.assertIn("1 passed, 1 failed, 0 skipped", output)
 
 
 class SelectionTests(SimpleTestCase):
