@@ -204,6 +204,7 @@ class AsyncToSyncLoopTests(SimpleTestCase):
             self.assertEqual(compat.async_to_sync_loops(), [])
 
 
+@tag("exhaustive")
 @skipUnless(sys.platform == "linux", "needs a fork server")
 class ExitTests(SimpleTestCase):
     """In a process of their own, which they take apart."""

@@ -4,7 +4,7 @@ from unittest import mock
 
 from django.contrib.admin.models import DELETION, LogEntry
 from django.db import connection
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
@@ -19,6 +19,7 @@ from tests.support.rows import age, alter
 from .letters import EVIL, dead
 
 
+@tag("exhaustive")
 class RetryTests(Asking):
     def test_retry_includes_jobs_that_ended_on_a_whole_second(self):
         jobs = dead(3)
@@ -166,6 +167,7 @@ class RetryTests(Asking):
         self.assertNotContains(self.client.get(history), "<script>alert")
 
 
+@tag("exhaustive")
 class OtherTests(Asking):
     def test_discard_deletes_and_logs_the_job(self):
         jobs = dead(2)
@@ -196,6 +198,7 @@ class OtherTests(Asking):
         self.assertIn("1 job was skipped", self.told(self.answer(question))[1])
 
 
+@tag("exhaustive", "pages")
 class RunNowTests(Asking):
     def setUp(self):
         super().setUp()

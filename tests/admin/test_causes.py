@@ -51,6 +51,7 @@ def download(reason, missing="no file"):
         call_api(reason)
 
 
+@tag("exhaustive")
 class EmphasisTests(CauseCase):
     def bold(self):
         page = self.client.get(GROUPS).text
@@ -79,6 +80,7 @@ class EmphasisTests(CauseCase):
         )
 
 
+@tag("exhaustive")
 class RowTests(CauseCase):
     def test_each_cause_has_its_count_and_list(self):
         both = outage()
@@ -147,6 +149,7 @@ class LikeTests(CauseCase):
             "like_url"
         ]
 
+    @tag("exhaustive")
     def test_dead_letter_links_to_its_cause(self):
         _, unpaid = outage()
         died_of(unpaid[0].last_error, queue="sync")
@@ -170,6 +173,7 @@ class LikeTests(CauseCase):
         self.assertEqual(self.client.get(url).status_code, 403)
 
 
+@tag("exhaustive")
 class ActionTests(CauseCase):
     def test_retry_applies_to_one_cause(self):
         _, unpaid = outage()
@@ -202,9 +206,10 @@ class ActionTests(CauseCase):
         self.assert_dead([unavailable[0], *unpaid, *others, *late])
 
 
+@tag("exhaustive", "pages")
 @mock.patch.object(causes, "SAMPLE", 9)
 class SampleTests(CauseCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_estimated_counts_say_so_until_all_jobs_are_searched(self):
         outage()
         row = self.rows()[0]
@@ -227,7 +232,7 @@ class SampleTests(CauseCase):
         for text in ("in a sample", "nobroker-parts"):
             self.assertNotContains(again, text)
 
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_action_covers_the_whole_cause_in_steps(self):
         for action, seconds, more in (
             ("retry", 5, ""),
@@ -267,6 +272,7 @@ class SampleTests(CauseCase):
         self.assert_dead(unavailable[12:] + unpaid)
 
 
+@tag("exhaustive")
 class SearchTests(CauseCase):
     def setUp(self):
         self.client.force_login(staff("view_job", "retry_job"))

@@ -91,6 +91,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
         self.answer(self.ask("discard", [self.letter], LETTERS, across=True))
         self.assertEqual(self.both_states(), [["dead"], []])
 
+    @tag("exhaustive", "pages")
     @mock.patch.object(causes, "SAMPLE", 3)
     def test_cause_is_discarded_in_steps_only_in_its_database(self):
         for alias, statuses in (("default", (402, 503)), ("ledger", (503, 402))):
@@ -123,6 +124,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
         self.assertFalse(Schedule.objects.using("ledger").exists())
         self.assertTrue(Schedule.objects.exists())
 
+    @tag("exhaustive")
     def test_history_and_log_are_kept_apart(self):
         self.answer(self.ask("retry", [self.letter], LETTERS))
         entry = LogEntry.objects.get()
@@ -160,6 +162,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
         self.assertContains(page, "No jobs are stored in a database named", status_code=404)
         self.assertNotContains(page, "<script>alert", status_code=404)
 
+    @tag("exhaustive")
     def test_unusable_database_is_explained_and_the_others_work(self):
         for broken, alias, text in (
             (with_database("nosuch"), "nosuch", "doesn&#x27;t exist"),

@@ -6,7 +6,7 @@ import json
 from unittest import mock
 
 from django.contrib.auth.models import User
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -48,6 +48,7 @@ class ExportTests(TestCase):
         self.assertContains(question, "Export 2 jobs?")
         self.assertContains(question, "named jobs-incomplete.json")
 
+    @tag("exhaustive")
     @mock.patch.object(scanning, "READ_SECONDS", -3600)
     @mock.patch.object(summaries, "CHUNK", 50)
     def test_export_has_no_time_limit(self):

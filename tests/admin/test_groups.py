@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.contrib.auth.models import User
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker.admin.changelist import groups, scanning
@@ -54,6 +54,7 @@ class GroupTests(TestCase):
         self.assertContains(response, "was refused")
         self.assertNotContains(response, "hunter2")
 
+    @tag("exhaustive")
     def test_retry_button_applies_only_to_its_group(self):
         dead(2, error_class="KeyError")
         dead(3, queue="sync")
@@ -98,6 +99,7 @@ class GroupTests(TestCase):
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.client.get(URL).status_code, 403)
 
+    @tag("exhaustive")
     def test_query_count_does_not_grow_with_groups(self):
         self.client.get(URL)
         for place in range(20):

@@ -85,6 +85,7 @@ class JobPageTests(TestCase):
         self.assertRegex(state, r'(?s)"button">Retry<.*nobroker-quiet nobroker-loses">Discard…')
         self.assertContains(response, "Discard…", count=1)
 
+    @tag("exhaustive")
     def test_page_of_every_state_takes_few_queries(self):
         queue = Queue("emails")
         done, leased, ready = queue.enqueue(1), queue.enqueue(2), queue.enqueue(3)
@@ -146,7 +147,7 @@ class JobPageTests(TestCase):
         self.client.force_login(staff("view_job", "unmask_job", name="root"))
         self.assertIn("canary-5f3c", self.read(job))
 
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_page_opens_for_malformed_rows(self):
         deep = "[" * 5000 + "]" * 5000
         rows = {

@@ -2,7 +2,7 @@
 
 from django.contrib.admin.models import LogEntry
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
@@ -31,6 +31,7 @@ class BlockerTests(KeysCase):
         rows = self.client.get(JOBS).context["cl"].result_list
         return next(row.blocker for row in rows if row.pk == job.pk)
 
+    @tag("exhaustive")
     def test_list_and_its_refresh_link_to_the_key(self):
         holder, waiter = self.queue.enqueue_many("ab", limit=Limit(1, key="<b>"))
         later = self.queue.enqueue("c", limit=Limit(1, key="<b>"), delay=3600)
@@ -55,6 +56,7 @@ class BlockerTests(KeysCase):
         transitions.pause_key("default", "rate:api", None, by="ann")
         self.assertIn("Rate limit “api” is paused", self.reason(waiter))
 
+    @tag("exhaustive")
     def test_dead_parent_is_named_only_to_jobs_that_need_its_success(self):
         with Batch() as batch:
             parent, _ = self.queue.enqueue_many("ab", batch=batch)
@@ -67,6 +69,7 @@ class BlockerTests(KeysCase):
         self.assertIn(f"Waiting for job {parent.pk}, which is dead", self.reason(child))
         self.assertIn("Waiting for a batch", self.reason(cleanup))
 
+    @tag("exhaustive")
     def test_query_count_does_not_grow_with_blocked_jobs(self):
         counts = []
         for keys in ("a", "bcdefg"):
@@ -80,6 +83,7 @@ class BlockerTests(KeysCase):
         self.assertEqual(*counts)
 
 
+@tag("exhaustive")
 class KeysPageTests(KeysCase):
     def batch(self, name):
         with Batch(name=name) as batch:

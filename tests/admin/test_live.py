@@ -1,6 +1,6 @@
 """The server's side of live refresh. The browser's side is in tests/browser/test_live.py."""
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -35,6 +35,7 @@ class LiveTests(TestCase):
         self.client.force_login(staff("retry_job", name="other"))
         self.assertEqual(self.client.get(CELLS).status_code, 403)
 
+    @tag("exhaustive")
     def test_a_refresh_does_not_consume_messages(self):
         self.client.post(address("mail", "pause"))
         for url in (address("mail"), reverse("admin:nobroker_workerprocess_changelist")):

@@ -102,6 +102,7 @@ site.register(DeadLetter, OwnLetters)
 urlpatterns = [path("admin/", site.urls)]
 
 
+@tag("exhaustive", "pages")
 @override_settings(ROOT_URLCONF=__name__)
 class SubclassTests(PageTestCase):
     @mock.patch.object(counts, "MOST", 2)

@@ -8,7 +8,7 @@ from unittest import mock
 
 from django.apps import apps
 from django.contrib import admin
-from django.test import override_settings
+from django.test import override_settings, tag
 from django.urls import path, reverse
 from django.utils.html import strip_tags
 
@@ -45,6 +45,7 @@ def add_worker():
     WorkerProcess.objects.create(identity="w", queues="*", concurrency=4, quiet_until=Ahead(900))
 
 
+@tag("exhaustive")
 class FindingTests(PageTestCase):
     def test_index_lists_the_overview_first(self):
         [app] = self.client.get("/admin/nobroker/").context["app_list"]
@@ -308,6 +309,7 @@ class PermissionTests(PageTestCase):
         with mock.patch.object(JobAdmin, "has_module_permission", return_value=False):
             self.assertNotContains(self.client.get("/admin/"), "Overview")
 
+    @tag("exhaustive")
     def test_every_registered_model_has_a_list_and_an_add_url(self):
         models = apps.get_app_config("nobroker").get_models()
         for model, page in product(filter(admin.site.is_registered, models), ("changelist", "add")):
@@ -315,6 +317,7 @@ class PermissionTests(PageTestCase):
                 url = reverse(f"admin:nobroker_{model._meta.model_name}_{page}")
                 self.assertIn(self.client.get(url, follow=True).status_code, (200, 403))
 
+    @tag("exhaustive")
     def test_error_is_masked(self):
         bury(wrapped, "bad canary-1", task="shop.pay", payload={"password": "canary-1"})
         count_attempts("shop.pay", failed=9)
@@ -322,6 +325,7 @@ class PermissionTests(PageTestCase):
         self.log_in_with("view_job")
         self.assertNotContains(self.client.get(URL), "canary")
 
+    @tag("exhaustive")
     def test_queues_and_workers_need_the_permission_of_their_pages(self):
         backlog("payroll")
         add_worker()
@@ -337,6 +341,7 @@ class PermissionTests(PageTestCase):
         with mock.patch.object(WorkerAdmin, "get_queryset", return_value=visible):
             self.assertEqual(self.client.get(URL).context["workers"]["online"], 0)
 
+    @tag("exhaustive")
     @override_settings(NOBROKER={"QUEUES": {"hr": {"HANDLER": "hr.private_handler"}}})
     def test_narrowed_admin_shows_nothing_of_other_jobs(self):
         bury(wrapped, "private_error", task="shop.pay", queue="hr")

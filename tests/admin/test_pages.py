@@ -58,7 +58,7 @@ class AbsurdAddressTests(TestCase):
         self.job = Queue("emails").enqueue({"to": 1})
         self.client.force_login(User.objects.create_superuser("root"))
 
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_invalid_values_in_urls_cause_no_server_error(self):
         job = reverse("admin:nobroker_job_change", args=[self.job.pk]).removesuffix("change/")
         lists = [reverse(f"admin:nobroker_{name}_changelist") for name in NAMES]

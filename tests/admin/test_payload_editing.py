@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.contrib.admin.models import LogEntry
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Queue, transitions
 from django_nobroker.admin.detail import payload_editing
@@ -59,6 +59,7 @@ class PayloadEditingTests(TestCase):
         self.assertContains(shown, "does not receive")
         self.assertEqual(fresh(self.job).state, "dead")
 
+    @tag("exhaustive")
     def test_invalid_time_limit_saves_nothing(self):
         for limit in ("0", "-1", "soon", "nan", "inf"):
             with self.subTest(limit):
@@ -101,6 +102,7 @@ class PayloadEditingTests(TestCase):
         self.assertIn("new value, not shown", note)
         self.assertNotIn("canary", note)
 
+    @tag("exhaustive")
     def test_invalid_input_shows_an_error_and_keeps_the_text(self):
         values = self.form()
         for text in ('{"to": "ann"', "", "NaN", '{"to": "●●●●●● 1"}', SCRIPT, "[" * 2000):

@@ -1,7 +1,7 @@
 """The pages of the queues: their figures and charts, and who may pause what."""
 
 from django.contrib.admin.models import LogEntry
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 from django.utils import timezone
 
@@ -19,6 +19,7 @@ LIST = "admin:nobroker_queuecontrol_changelist"
 MOST_QUERIES = 15 + BAR_QUERIES
 
 
+@tag("exhaustive")
 class ListTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
@@ -134,6 +135,7 @@ class QueuePageTests(TestCase):
         self.assertEqual(self.client.post(address("mail"), {"queue": "x"}).status_code, 403)
 
 
+@tag("exhaustive")
 class PauseTests(TestCase):
     def setUp(self):
         Queue("my_mail").enqueue(1)

@@ -26,6 +26,7 @@ class RowCase(PageTestCase):
         return [job.state for job in Job.objects.using(alias).order_by("pk")]
 
 
+@tag("exhaustive")
 class RowButtonTests(RowCase):
     def test_retry_needs_no_confirmation_and_is_logged(self):
         job, _ = dead(2)
@@ -129,6 +130,7 @@ class AccessTests(RowCase):
                 self.assertNotContains(self.client.get(url), f'value="{action}"')
         self.assertEqual(self.states(), ["dead"])
 
+    @tag("exhaustive")
     def test_viewer_has_no_button(self):
         self.log_in_with("view_job")
         self.assert_offers_only()
@@ -137,6 +139,7 @@ class AccessTests(RowCase):
         with mock.patch.object(DeadLetterAdmin, "has_discard_permission", return_value=False):
             self.assert_offers_only("retry")
 
+    @tag("exhaustive")
     def test_subclass_that_removes_an_action_has_no_button_for_it(self):
         with mock.patch.object(DeadLetterAdmin, "actions", [actions.discard]):
             self.assert_offers_only("discard")
@@ -180,6 +183,7 @@ class AccessTests(RowCase):
         self.assertEqual(self.states(), ["ready"])
 
 
+@tag("exhaustive")
 class SecondDatabaseTests(LedgerMixin, RowCase):
     URL = f"{LETTERS}@ledger/"
 

@@ -21,6 +21,7 @@ class ListTests(TestCase):
         data = {"action": action, "_selected_action": names}
         return self.client.post(LIST, data, follow=True)
 
+    @tag("exhaustive")
     def test_list_shows_next_last_and_skipped_runs(self):
         self.client.force_login(staff("view_job"))
         add("<b>late</b>")
@@ -38,6 +39,7 @@ class ListTests(TestCase):
         self.assertEqual(periodic.take_slots([due]), [])
         self.assertContains(self.client.get(LIST), f"job {job.pk} was unfinished")
 
+    @tag("exhaustive")
     def test_schedules_from_settings_can_be_paused_resumed_and_run(self):
         self.client.force_login(staff("view_job", "pause_schedule", "run_schedule", name="ann"))
         add(from_settings=True)
@@ -62,6 +64,7 @@ class ListTests(TestCase):
         self.assertEqual(Job.objects.count(), 0)
 
 
+@tag("exhaustive")
 class FormTests(TestCase):
     def setUp(self):
         self.client.force_login(User.objects.create_superuser("root"))
@@ -96,7 +99,7 @@ class FormTests(TestCase):
         self.assertRedirects(self.client.post(delete, {"post": "yes"}), LIST)
         self.assertFalse(Schedule.objects.exists())
 
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_invalid_values_are_reported_at_their_field(self):
         add("taken")
         for field, given, said in (
@@ -189,6 +192,7 @@ class FormTests(TestCase):
         self.assertEqual(Schedule.objects.get().payload, {"token": "s3cret", "n": 2})
 
 
+@tag("exhaustive")
 @unittest.skipUnless(SUPPORTED, "needs the tasks framework")
 class InheritanceTests(TestCase):
     def test_blank_fields_keep_following_the_task(self):

@@ -69,9 +69,10 @@ class SearchCase(TestCase):
                 self.assertEqual([row["id"] for row in as_json("list", "--search", word)], ids)
 
 
+@tag("exhaustive", "pages")
 class NameTests(SearchCase):
     @mock.patch.multiple(scanning, LOOKED_THROUGH=2, MASKED=2)
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_number_of_a_subject_finds_a_job_of_any_age(self):
         [old] = dead(subject="auth.user:47110000")
         dead(3, subject="auth.user:147110000")
@@ -87,13 +88,13 @@ class NameTests(SearchCase):
     def test_last_part_of_a_subject_may_have_capitals_outside_ascii(self):
         self.assert_finds([ended(subject="customer:Özdemir")], "Özdemir")
 
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_identifier_in_a_subject_matches_only_as_a_whole(self):
         job = ended(subject="files.report:sales.q17")
         self.assert_finds([job], "sales.q17", "report:sales.q17")
         self.assert_finds([], "q17")
 
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_task_is_found_by_whole_parts_of_its_path(self):
         job = ended(task="shop.tasks.send_mail")
         ended(task="shop.tasks.resend_mail")
@@ -109,7 +110,7 @@ class NameTests(SearchCase):
 
 
 class AttemptTests(SearchCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "pages")
     def test_recovered_job_is_found_by_the_error_of_any_attempt(self):
         job = ended(Failure("smtplib.Busy", "Try later"), wrapped("No route"), Failure("X", "last"))
         ended(Failure("X", "other"))
@@ -145,6 +146,7 @@ class AttemptTests(SearchCase):
         self.assertEqual(self.listed(LETTERS, q="outage"), [])
         self.assertContains(self.client.get(CAUSES, {"q": "x"}), "and the last error")
 
+    @tag("exhaustive", "pages")
     def test_no_search_reveals_a_secret_in_an_earlier_error(self):
         payload, refused = {"password": SECRET}, Failure("X", f"refused {SECRET}")
         cut_in_secret = "refused".ljust(summaries.MAX_FETCHED - 6) + SECRET
@@ -169,6 +171,7 @@ class AttemptTests(SearchCase):
         self.assertEqual(self.listed(q=SECRET), jobs)
 
 
+@tag("exhaustive", "pages")
 class WordTests(SearchCase):
     def call(self, *args, task="shop.send_invoice", failures=(), **columns):
         payload = {"args": [], "kwargs": dict(zip("ab", args, strict=False))}
@@ -327,6 +330,7 @@ class FailureTimeTests(SearchCase):
 
 @override_settings(TIME_ZONE="UTC")
 class TimeTests(SearchCase):
+    @tag("exhaustive", "pages")
     def test_jobs_are_filtered_and_ordered_by_finish_time(self):
         states = {59: "done", 30: "dead", 20: "done", 0: "cancelled", -1: "done", 60: "done"}
         jobs = [ended(state=state, minute=minute) for minute, state in states.items()]
@@ -341,6 +345,7 @@ class TimeTests(SearchCase):
         rows = as_json("list", "--since", hour["since"], "--before", hour["before"])
         self.assertEqual([row["id"] for row in rows], jobs[:4])
 
+    @tag("exhaustive", "pages")
     def test_bad_time_or_empty_range_is_explained_and_selects_nothing(self):
         dead()
         for query, message in (

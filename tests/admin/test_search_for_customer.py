@@ -48,6 +48,7 @@ class CustomerTests(PageTestCase):
             self.assertEqual(self.found(text), set(ids), text)
             self.assertEqual(self.found(text, with_secrets=True, reads=False), set(ids), text)
 
+    @tag("exhaustive", "locks")
     def test_number_matches_only_as_a_whole(self):
         own = [4242, "ORD-4242", [7, 4242, 100], "a\n4242", "订单4242号", "to_4242.pdf", "is 4242."]
         ids = [call(value) for value in own]
@@ -90,6 +91,7 @@ class CustomerTests(PageTestCase):
         data = {"action": "cancel", "index": 0, "select_across": 1, "_selected_action": job}
         self.assertNotContains(self.client.post(f"{JOBS}?q=1", data, follow=True), "take me back")
 
+    @tag("exhaustive")
     def test_part_of_a_date_or_time_is_no_number(self):
         call("2026-12-31 12:12:12", "31/12/2026", "12/31/2026", "2026/12/31", "31.12.2026")
         self.assert_finds([], "charge 12", "charge 31", "charge 2026")
@@ -111,6 +113,7 @@ class CustomerTests(PageTestCase):
             call(slug, ["joann@example.com"], error=f"No tenant={slug}.")
         self.assert_finds([own], 'charge("acme")', '["ann@example.com"]', "tenant=acme")
 
+    @tag("exhaustive")
     def test_string_in_a_call_may_have_digits_and_any_letters(self):
         for slug in ("shop1", "4u", "müller", "ökohof", "ORD-42"):
             own, *_ = map(call, [slug, f"{slug}-eu", f"my-{slug}", f"{slug}_old"])
@@ -124,6 +127,7 @@ class CustomerTests(PageTestCase):
         call(7, "new_user", 12)
         self.assert_finds(ids, "user 12")
 
+    @tag("exhaustive", "locks")
     def test_name_and_number_may_be_typed_with_id_or_punctuation(self):
         own, _ = (call({"client_id": pk, "n": 42}, error=f"client_id: {pk} = ?") for pk in (42, 7))
         typed = ("client id 42", "client_id: 42", "client_id = 42", "'client_id': 42")
@@ -159,6 +163,7 @@ class CustomerTests(PageTestCase):
                 self.assertEqual(self.found(text, with_secrets=with_secrets), {own}, text)
         self.assert_finds([own], '"n": 7')
 
+    @tag("exhaustive", "locks")
     def test_model_and_number_find_only_that_object(self):
         own = [call(subject="auth.user:12"), call(user_id=12), call(user_ids=[7, 12])]
         own += [call({"user": {"id": "12"}}), call(error="No user #12", subject="auth.group:7")]
@@ -173,13 +178,14 @@ class CustomerTests(PageTestCase):
         self.assert_finds([own], "user ann")
         self.assert_finds([own, other], "user late")
 
+    @tag("exhaustive")
     def test_other_name_and_number_skip_jobs_with_another_id(self):
         own = call(client_id=42, timeout=30)
         call(client_id=7, quantity=42)
         call(42, "client", subject="crm.client:7")
         self.assert_finds([own], "client 42", "client_id 42", "timeout 42")
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_quotes_match_any_part_and_are_offered_if_nothing_is_found(self):
         job = call(1987654320, "joann@example.com")
         for text in ("98765432", "charge ann@example.com"):
@@ -193,7 +199,7 @@ class CustomerTests(PageTestCase):
         job = call(1987654320)
         self.assertEqual([row["id"] for row in as_json("list", "--search", "98765432")], [job])
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_typed_text_is_no_pattern(self):
         call("1a2 12 112")
         for sign in [*".*+?|^$[]{}%_&~#", "[a]", "{2}", ".*", "é", "😀"]:
@@ -202,6 +208,7 @@ class CustomerTests(PageTestCase):
             [], r"1\w2", "9\\", r"\d 12", "[ 9", "user 1 " * 5, "9" * 2000, "é" * 1999 + "1"
         )
 
+    @tag("exhaustive", "locks")
     def test_masked_value_neither_adds_nor_removes_a_match(self):
         job = call(42, "client", password="client_id=987654 ann@example.com")
         for guess in ("987654", "client 987654", "client_id=987654", "ann@example.com", '"9876"'):
@@ -209,7 +216,7 @@ class CustomerTests(PageTestCase):
             self.assertEqual(self.found(guess, with_secrets=True), {job}, guess)
         self.assertEqual(self.found("client 42"), {job})
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_each_documented_search_lists_one_of_many_similar_customers(self):
         random = Random(1)
         keys, addresses = [str(random.randrange(10, 99))], ["ann@example.com"]
@@ -229,6 +236,7 @@ class CustomerTests(PageTestCase):
                 for text in forms.format(key, address).split("|"):
                     self.assertEqual(self.listed(self.client.get(JOBS, {"q": text})), {job}, text)
 
+    @tag("exhaustive", "locks")
     @mock.patch.object(scanning, "MASKED", 1)
     def test_select_all_cancels_only_the_jobs_of_that_customer(self):
         own, *_ = (call(pk, subject=f"auth.user:{pk}") for pk in (12, 112, 120))

@@ -4,7 +4,7 @@ import re
 
 from django.contrib import admin
 from django.contrib.auth.models import User
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import path, reverse
 
 from django_nobroker import Queue
@@ -47,6 +47,7 @@ class SiteTests(TestCase):
     def address(self, name, *args):
         return reverse(f"admin:nobroker_{name}", args=args, current_app=site.name)
 
+    @tag("exhaustive")
     def test_links_stay_on_a_custom_admin_site(self):
         pk = self.letter.pk
         for name, *args in (

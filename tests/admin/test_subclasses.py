@@ -53,6 +53,7 @@ class ActionNameTests(SimpleTestCase):
         self.assertEqual(replaced, {"export_csv", "priority"})
 
 
+@tag("exhaustive", "pages")
 @mock.patch.multiple(JobAdmin, get_changelist=lambda *args: ChangeList, list_display=["id"])
 class ChangeListTests(PageTestCase):
     def test_actions_work_with_djangos_own_list(self):
@@ -67,7 +68,7 @@ class ChangeListTests(PageTestCase):
                 self.assertEqual(Job.objects.get().state, state)
 
 
-@tag("locks")
+@tag("exhaustive", "locks")
 class QuerysetTests(PageTestCase):
     def assert_pages_work(self, change):
         original = JobAdmin.get_queryset

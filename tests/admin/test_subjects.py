@@ -2,7 +2,7 @@
 
 from django.contrib.auth.models import User
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
@@ -68,6 +68,7 @@ class RelatedJobsTests(TestCase):
         self.client.force_login(staff("view_job", name="viewer"))
         self.assertNotContains(self.client.get(page(job)), self.address)
 
+    @tag("exhaustive")
     def test_job_page_opens_with_an_unresolvable_subject(self):
         subjects = ("x", "shop.order", "no.app:1", "a.b.c:1", ":", SCRIPT, "shop.orderline:1")
         for subject in (*subjects, "shop.order:", "shop.order:../../x"):

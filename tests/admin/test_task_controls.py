@@ -32,6 +32,7 @@ class ControlCase(TestCase):
 
 
 class ControlTests(ControlCase):
+    @tag("exhaustive")
     def test_each_change_is_shown_and_logged(self):
         self.assertContains(self.post("pause"), "The task was paused by ann")
         self.assertContains(self.post("throttle", count=2), "throttled to 2 at a time by ann")
@@ -55,6 +56,7 @@ class ControlTests(ControlCase):
                     self.assertNotContains(page, "2,147")
             run_due()
 
+    @tag("exhaustive")
     def test_pause_gets_an_end_without_starting_its_jobs(self):
         add.enqueue(1)
         self.assertRegex(self.post("pause").text, r'name="seconds".*\s.*value="pause">Set end')
@@ -66,6 +68,7 @@ class ControlTests(ControlCase):
         self.assertNotRegex(self.client.get(PAGE).text, 'name="count"[^>]*value=')
         self.assertRegex(self.post("throttle", count=3).text, 'name="count"[^>]*value="3"')
 
+    @tag("exhaustive")
     def test_invalid_input_changes_nothing(self):
         for value in ("0", "-1", "two", "nan"):
             for action in ("pause", "throttle"):
@@ -86,6 +89,7 @@ class ControlTests(ControlCase):
         self.assertNotContains(page, 'value="pause"')
 
 
+@tag("exhaustive")
 class NarrowedTests(LedgerMixin, ControlCase):
     """The admin shows only the queue "team"."""
 
@@ -128,6 +132,7 @@ class NarrowedTests(LedgerMixin, ControlCase):
         self.assert_refused()
 
 
+@tag("exhaustive")
 class DatabaseTests(LedgerMixin, ControlCase):
     def test_tenant_cannot_pause_a_task_in_a_shared_database(self):
         with schema("south"), self.settings(TENANT_APPS=["django_nobroker"]):

@@ -6,7 +6,7 @@ from html import unescape
 from unittest import mock
 
 from django.contrib.admin.utils import quote
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -149,6 +149,7 @@ class TaskPageTests(TestCase):
         self.assertNotContains(page, "hunter2")
         self.assertNotContains(page, "<script>alert")
 
+    @tag("exhaustive")
     def test_period_applies_to_the_total_run_time_and_the_links(self):
         for hours in (200, 30, 2, 0):
             count_attempts(TASK, done=[2], at=hours_ago(hours))
@@ -157,6 +158,7 @@ class TaskPageTests(TestCase):
             self.assertEqual(row["total"]["text"], f"{2 * count} s")
             self.assertIn(f"Done {count} ", text(self.client.get(row["url"])))
 
+    @tag("exhaustive")
     def test_unusual_task_names_are_escaped_and_linked(self):
         for name in (EVIL, "a/history", "a\nb"):
             count_attempts(name, done=[1])

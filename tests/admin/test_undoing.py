@@ -3,6 +3,8 @@
 from datetime import UTC, datetime, timedelta
 from io import StringIO
 
+from django.test import tag
+
 from django_nobroker import Batch, Job, Limit, Queue, Unique, send, task
 from django_nobroker.testing import run_due
 from tests.gates.base import admit, elapse
@@ -68,6 +70,7 @@ class UndoTests(Quiet, PageTestCase):
         self.confirm(self.ask())
         self.assertEqual(self.days(), [0, 30])
 
+    @tag("exhaustive")
     def test_questions_count_the_jobs_that_may_run_twice_or_late(self):
         batch = Batch()
         for payload in (1, 2):

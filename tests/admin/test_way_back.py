@@ -5,7 +5,7 @@ from html import unescape
 from unittest import mock
 
 from django.contrib.auth.models import User
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -30,6 +30,7 @@ class WayBackTests(TestCase):
     def back(self, response):
         return response.context["tools"][0][0]
 
+    @tag("exhaustive")
     def test_back_link_keeps_filters_after_editing_and_retrying(self):
         [job] = dead(error_class="a&b")
         url = f"{LETTERS}?queue=emails&error=a%26b&task="
@@ -43,6 +44,7 @@ class WayBackTests(TestCase):
         self.assertContains(done, "Payload edited and job retried.")
         self.assertEqual(self.back(done), url)
 
+    @tag("exhaustive")
     def test_back_link_keeps_filters_after_each_action(self):
         job = Queue("emails").enqueue({}, delay=60)
         url = f"{JOBS}?state=delayed&queue=emails"
@@ -53,6 +55,7 @@ class WayBackTests(TestCase):
                 shown = self.client.post(addresses[name], {"confirmed": "yes"}, follow=True)
                 self.assertEqual(self.back(shown), url)
 
+    @tag("exhaustive")
     def test_discard_redirects_to_the_list_even_if_the_job_is_already_gone(self):
         for url in (f"{LETTERS}?queue=emails", LETTERS):
             [job] = dead()

@@ -5,7 +5,7 @@ from unittest import mock
 from django.conf import settings
 from django.contrib.auth.models import User
 from django.db import connection
-from django.test import Client, SimpleTestCase, TestCase, modify_settings
+from django.test import Client, SimpleTestCase, TestCase, modify_settings, tag
 
 from django_nobroker import Job, conf
 from django_nobroker.api.views import router
@@ -39,6 +39,7 @@ class RightsTests(APIMixin, TestCase):
         routes = {(method, path) for path, methods in router.paths.items() for method in methods}
         self.assertEqual(routes - listed, {("GET", "v1/health"), ("GET", "v1/openapi.json")})
 
+    @tag("exhaustive")
     def test_every_route_enforces_each_clients_rights(self):
         for method, path, body, right, allowed, foreign in ROUTES:
             with self.subTest(method=method, path=path):
@@ -56,6 +57,7 @@ class RightsTests(APIMixin, TestCase):
                 self.assertEqual(all_rows(), before)
                 self.request(*request, client=right, status=allowed)
 
+    @tag("exhaustive")
     @modify_settings(
         MIDDLEWARE={"append": "django.contrib.auth.middleware.LoginRequiredMiddleware"}
     )

@@ -96,7 +96,7 @@ class ASGITests(APIMixin, TransactionTestCase):
     async def test_long_poll_times_out_with_204(self):
         await self.answer(await self.start_claim(wait=0.05), 204)
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     async def test_200_claims_share_five_connections(self):
         opened, counts = set(), []
 

@@ -4,7 +4,7 @@ from unittest import mock
 
 from django.contrib.auth.models import User
 from django.db import OperationalError
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Limit, policy, signals, transitions
@@ -125,6 +125,7 @@ class HousekeepingTests(JobAssertions, WorkerTestCase):
         self.assertEnqueued(clean_up, args=[job.id], count=1)
 
 
+@tag("exhaustive")
 class ReportingTests(WorkerTestCase):
     def listen(self):
         heard = []
@@ -186,6 +187,7 @@ class ReportingTests(WorkerTestCase):
             self.assertContains(self.client.get(url), text)
 
 
+@tag("exhaustive")
 class HealthTests(WorkerTestCase):
     def test_queue_is_served_while_clients_claim(self):
         self.claim(204)

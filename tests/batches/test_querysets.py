@@ -62,6 +62,7 @@ class SelectionTests(WorkflowMixin, TestCase):
             self.assertEqual(batch.progress().cancelled, 2)
 
 
+@tag("exhaustive")
 @small_chunks
 class ChunkTests(WorkflowMixin, TestCase):
     def test_no_blocked_job_is_admitted_between_chunks_of_a_cancel(self):
@@ -90,6 +91,7 @@ class ChunkTests(WorkflowMixin, TestCase):
         self.assert_states([self.report], "blocked")
 
 
+@tag("exhaustive", "locks")
 class DependantTests(WorkflowMixin, TestCase):
     def test_retry_leaves_out_jobs_behind_a_cancelled_one(self):
         self.workflow()
@@ -121,6 +123,7 @@ class DependantTests(WorkflowMixin, TestCase):
         self.finish("report")
 
 
+@tag("exhaustive")
 class RerunTests(WorkflowMixin, TestCase):
     def test_job_starts_over_with_its_dependencies(self):
         batch = self.workflow()
@@ -186,6 +189,7 @@ class RerunTests(WorkflowMixin, TestCase):
         self.lease()
 
 
+@tag("exhaustive")
 class DuplicateTests(WorkflowMixin, TestCase):
     def prune(self):
         for _ in range(3):

@@ -55,6 +55,7 @@ def pass_two_minutes():
         Job.objects.filter(pk=pk).update(created_at=time - back)
 
 
+@tag("exhaustive")
 class OutageTests(BridgeMixin, Quiet, TestCase):
     def run_jobs(self, enqueue, run, numbers, *, retries=0):
         for number in numbers:
@@ -155,6 +156,7 @@ class CarriedFailureTests(BridgeMixin, Quiet, TestCase):
         self.assertFalse(Job.objects.exclude(state__in=["ready", "done"]).exists())
         return Job.objects.get(state="ready")
 
+    @tag("exhaustive")
     def test_retry_has_the_failed_attempt_and_the_number_of_failures(self):
         self.retry(OSError("503"))
         job = self.run_retry()

@@ -4,7 +4,7 @@ from decimal import Decimal
 from unittest import mock
 
 from celery import chord, group
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Queue
 from django_nobroker.celery import chords
@@ -21,6 +21,7 @@ class ChordTests(BridgeMixin, TestCase):
         Job.objects.filter(queue=queue).update(state="ready", finished_at=None)
         run_due(queue)
 
+    @tag("exhaustive")
     def test_callback_runs_once_if_parts_run_twice(self):
         echo = self.task("echo")
         result = chord([echo.s(name).set(queue=name) for name in "ab"])(echo.s())
@@ -48,6 +49,7 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(result.result, [1, [2, 3]])
 
+    @tag("exhaustive")
     def test_failed_chord_completes_when_its_part_is_retried(self):
         echo = self.task("echo")
         chord([echo.s(1), self.task("shop.log-in").s("a", "b")])(echo.s().on_error(echo.si("oh")))
@@ -67,6 +69,7 @@ class ChordTests(BridgeMixin, TestCase):
         self.assertEqual(calls[-1], [Decimal(1), 2])
         self.assertFalse(CeleryRecord.objects.filter(kind="part").exists())
 
+    @tag("exhaustive")
     def test_callback_runs_once_although_jobs_are_not_kept(self):
         echo = self.task("echo")
         chord([echo.s(1).set(queue="a"), echo.s(2)])(echo.s())
@@ -122,6 +125,7 @@ class ChordTests(BridgeMixin, TestCase):
             run_due()
         self.assertEqual(result.result, [1])
 
+    @tag("exhaustive")
     def test_callback_runs_once_if_a_part_is_retried_before_the_join(self):
         echo = self.task("echo")
         chord([self.task("shop.log-in").s("a", "b")] * 2)(echo.s().set(queue="later"))

@@ -59,6 +59,7 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         work(queues=["*"])
         self.assertEqual(self.readers, {"nobroker-completer"})
 
+    @tag("exhaustive")
     def test_payload_of_a_failure_is_searched_by_the_completer(self):
         # On the job's thread, a forced shutdown during the search would discard the failure.
         for error, attempts in product((OSError("503"), Retry(delay=3600), Reject("no")), (1, 2)):

@@ -9,7 +9,7 @@ from celery import Celery, Task, bootsteps, signals
 from celery.beat import Scheduler
 from celery.schedules import crontab, schedule
 from django.core.checks import run_checks
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 from kombu import Exchange, Queue
 
 from django_nobroker import Job
@@ -36,6 +36,7 @@ class CheckTests(BridgeMixin, SimpleTestCase):
         self.app.conf.broker_use_ssl = None
         self.assertEqual(run_checks(databases=[]), [])
 
+    @tag("exhaustive")
     def test_unsupported_settings_are_reported(self):
         for config, code, text in [
             ({"broker_url": "memory://"}, "W080", "nobroker://"),
@@ -102,6 +103,7 @@ class CheckTests(BridgeMixin, SimpleTestCase):
                 self.configure(beat_schedule={"report": entry})
                 self.assertReported("W084", "report")
 
+    @tag("exhaustive")
     def test_hint_names_the_setting_that_celery_reads(self):
         for source, namespace, variables, name in [
             ("django.conf:settings", "CELERY", {}, "CELERY_BROKER_URL"),

@@ -15,7 +15,7 @@ from celery.app.task import Context
 from celery.fixups.django import DjangoFixup, DjangoWorkerFixup
 from django.db import close_old_connections, transaction
 from django.db.transaction import TransactionManagementError
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 from django.urls import clear_script_prefix, get_script_prefix, set_script_prefix
 from kombu import Exchange
 from kombu import Queue as CeleryQueue
@@ -170,6 +170,7 @@ class OtherApplicationTests(BridgeMixin, TestCase):
         self.assertEqual(validate.__module__, "celery.fixups.django")
 
 
+@tag("exhaustive")
 class AsyncTests(BridgeMixin, TransactionTestCase):
     def test_delay_in_event_loop(self):
         async def view():
@@ -189,6 +190,7 @@ class AsyncTests(BridgeMixin, TransactionTestCase):
         self.assertEqual(calls[-1], [1, 2])
 
 
+@tag("exhaustive")
 class TransactionTests(BridgeMixin, TransactionTestCase):
     def test_waiting_for_an_uncommitted_task_raises(self):
         echo = self.task("echo")
@@ -230,6 +232,7 @@ class TransactionTests(BridgeMixin, TransactionTestCase):
         self.assertEqual((calls, {*states()}), ([1, 2, [1, 2], "tick"], {"done"}))
 
 
+@tag("exhaustive")
 class RunTests(BridgeMixin, TestCase):
     def test_arguments_survive_serialization_and_compression(self):
         self.configure(accept_content=["json", "pickle"])

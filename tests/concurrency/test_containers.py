@@ -49,7 +49,6 @@ class ContainerTests(ExitCase):
                     said = self.work("--wait", 2, *options).wait(code)
                     self.assertLessEqual(said.count("Waiting for the database"), 1)
 
-    @tag("smoke")
     def test_waiting_worker_touches_the_heartbeat_file_and_can_be_stopped(self):
         self.database = NO_SERVER
         worker = self.work("--wait", 600, "--heartbeat-file", self.scene / "alive")

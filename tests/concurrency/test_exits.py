@@ -36,7 +36,6 @@ class RestartTests(ExitCase):
                 self.assertNotIn("restarting", said)
             Job.objects.all().delete()
 
-    @tag("smoke")
     def test_restart_keeps_the_pid_and_undoes_changes_of_directory_and_environment(self):
         self.queue.enqueue_many([["chdir", "setenv", "overrun"], []])
         worker = self.work("--burst")

@@ -14,7 +14,7 @@ from unittest import mock
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.auth.models import User
 from django.db import connections, transaction
-from django.test import TransactionTestCase, override_settings, tag
+from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue, policy
 from django_nobroker.exceptions import JobTimeout, Terminated
@@ -126,7 +126,6 @@ class InterruptionTests(Quiet, TransactionTestCase):
             self.assertIn("interruptible", names)
             self.assertFalse({"commit", "rollback", "_ack"} & set(names), names)
 
-    @tag("smoke")
     def test_each_effect_of_an_atomic_job_happens_once(self):
         self.check(policy(atomic=True)(lambda job: self.atomic(job)))
 

@@ -68,6 +68,7 @@ class InlineTests(WorkerMixin, TestCase):
         self.assertIsInstance(found[0][2], LeaseLost)
 
 
+@tag("exhaustive")
 class ThreadedTests(WorkerMixin, TransactionTestCase):
     def test_signal_is_sent_after_the_commit(self):
         seen = []

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, Limit, Rate, transitions
@@ -39,6 +39,7 @@ class BoundTests(GatesMixin, TestCase):
         admit()
         self.assertFalse(Job.objects.due().exists())
 
+    @tag("exhaustive")
     def test_new_period_reaches_more_starts_than_a_page(self):
         self.queue.enqueue_many(range(20), rate=Rate(20, HOUR))
         while jobs := self.queue.lease(20):
@@ -59,6 +60,7 @@ class BoundTests(GatesMixin, TestCase):
         self.finish("a")
 
 
+@tag("exhaustive", "locks")
 class CostTests(GatesMixin, TestCase):
     def test_round_sends_as_many_statements_for_many_lists_as_for_one(self):
         run_round("default")

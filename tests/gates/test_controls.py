@@ -5,7 +5,7 @@ import json
 from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError
 from django.db import transaction
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Limit, QueueError, Rate, Snooze, transitions
@@ -70,6 +70,7 @@ class SnoozeTests(Quiet, GatesMixin, TestCase):
         self.lease()
 
 
+@tag("exhaustive", "locks")
 class CommandTests(GatesMixin, TestCase):
     def setUp(self):
         super().setUp()
@@ -138,6 +139,7 @@ class CommandTests(GatesMixin, TestCase):
         self.assertEqual(KeyControl.objects.get().gate, "limit:erp")
 
 
+@tag("exhaustive")
 class AdminTests(GatesMixin, TestCase):
     url = "admin:nobroker_job_gate"
 

@@ -3,7 +3,7 @@
 from unittest import mock, skipUnless
 
 from django.db import connection
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Limit, Queue, sql
 from django_nobroker.clock import Ahead
@@ -19,6 +19,7 @@ from tests.support.work import Quiet, eventually, fresh, work
 TAGS = ["plans"]
 
 
+@tag("exhaustive", "locks")
 class RoundTests(Fast, TestCase):
     queue = Queue()
 
@@ -50,6 +51,7 @@ class RoundTests(Fast, TestCase):
         self.assert_round_takes(15)
 
 
+@tag("exhaustive", "locks")
 class WorkerTests(Quiet, TransactionTestCase):
     def test_worker_does_not_read_the_keys_of_a_job_that_it_has_just_admitted(self):
         Queue().enqueue_many(range(20), limit=Limit(1))
@@ -73,6 +75,7 @@ class SearchTests(TestCase):
         Ticket.objects.filter(job=late.id).update(check_at=Ahead(-60))
         eventually(lambda: gatekeeper.step() and not fresh(late).is_blocked)
 
+    @tag("exhaustive", "locks")
     @skipUnless(connection.vendor != "postgresql", "see tests.plans.test_prepared")
     def test_search_for_waiters_does_not_sort_them(self):
         Queue().enqueue_many(range(2000), limit=Limit(1))

@@ -33,6 +33,7 @@ class DrainMixin(GatesMixin):
         return payloads
 
 
+@tag("exhaustive", "locks")
 class OrderTests(DrainMixin, TestCase):
     @tag("exhaustive")
     def test_urgent_job_takes_the_slot_of_a_job_that_waits_for_a_worker(self):
@@ -176,6 +177,7 @@ class ListTests(DrainMixin, TestCase):
         self.queue.enqueue_many(["a1", "a2", "a3", "b1", "b2"], limit=limits)
         self.lease("a1", "a2", "b1")
 
+    @tag("exhaustive")
     def test_waiting_job_holds_no_slot(self):
         erp, shop = Limit(1, key="erp"), Limit(1, key="shop")
         for full, free in ((erp, shop), (shop, erp)):
@@ -189,6 +191,7 @@ class ListTests(DrainMixin, TestCase):
                     elapse(HOUR)
                     admit()
 
+    @tag("exhaustive")
     def test_opposite_lists_do_not_deadlock(self):
         a, b = Limit(1, key="a"), Limit(1, key="b")
         for _ in range(3):
@@ -214,6 +217,7 @@ class ListTests(DrainMixin, TestCase):
             self.assertFalse(self.queue.enqueue("b", limit=[]).gated)
 
 
+@tag("exhaustive", "locks")
 class OvertakenTests(Quiet, GatesMixin, TestCase):
     """The keys of the job "both" are never free at the same moment."""
 
@@ -327,6 +331,7 @@ class OvertakenTests(Quiet, GatesMixin, TestCase):
         self.finish("later")
 
 
+@tag("exhaustive", "locks")
 class PausedQueueTests(Quiet, GatesMixin, TestCase):
     def setUp(self):
         super().setUp()
@@ -363,6 +368,7 @@ class PausedQueueTests(Quiet, GatesMixin, TestCase):
         self.assertFalse(Ticket.objects.filter(gate="queue:news").exists())
 
 
+@tag("exhaustive", "locks")
 class UnclaimedTests(Quiet, GatesMixin, TestCase):
     ERP = Limit(1, key="erp")
 
@@ -523,6 +529,7 @@ class RateTests(GatesMixin, TestCase):
 
 
 class UpgradeTests(DrainMixin, TestCase):
+    @tag("exhaustive", "locks")
     def test_jobs_blocked_by_0_3_run_fairly(self):
         self.queue.enqueue_many(["a"] * 8 + ["b"], limit=SHOP, rate=Rate(1, per=60))
         Ticket.objects.filter(gate__startswith="turn:").delete()

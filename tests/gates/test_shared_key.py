@@ -70,6 +70,7 @@ class SharedKeyTests(SimulationMixin, TestCase):
             self.tick(1)
             yield from (job.queue for job in self.started if job.gated)
 
+    @tag("exhaustive")
     def test_key_does_not_go_to_a_worker_in_a_long_job(self):
         self.assertEqual(next(self.starts({H: IDLE, W: LONG}, [H])), H)
 

@@ -39,6 +39,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.assertEqual(len(found), count, f"Too few jobs started in queue {queue}.")
         return found
 
+    @tag("exhaustive")
     def test_urgent_job_of_a_busy_queue_is_its_next_to_start(self):
         enqueue("small", ["rate"], count=100)
         enqueue("reports", count=9, seconds=LONG)
@@ -48,6 +49,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         urgent = enqueue("reports", ["rate"], priority=50)
         self.assertEqual(self.starts("reports", 1), urgent)
 
+    @tag("exhaustive")
     def test_urgent_job_is_next_even_after_another_job_of_its_queue_has_given_way(self):
         enqueue("reports", count=9, seconds=LONG)
         enqueue("reports", ["one"])
@@ -60,6 +62,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         urgent = enqueue("reports", ["one"], priority=50)
         self.assertEqual(self.starts("reports", 1), urgent)
 
+    @tag("exhaustive")
     def test_job_that_has_given_way_starts_at_its_place_in_its_queue(self):
         before = enqueue("reports", count=2, seconds=LONG)
         limited = enqueue("reports", ["one"])
@@ -87,6 +90,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
                 self.assertEqual(self.starts("high", 1), first)
                 Queue("small").purge()
 
+    @tag("exhaustive", "locks")
     def test_job_that_would_be_next_gets_the_key_from_the_backlog_of_its_busy_worker(self):
         enqueue("bulk", count=99, seconds=TICK)
         self.add_worker("urgent", "bulk")
@@ -97,6 +101,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
                 urgent = enqueue("urgent", keys)
                 self.assertEqual(self.starts("urgent", 1, ticks=5), urgent)
 
+    @tag("exhaustive")
     def test_no_slot_goes_to_a_queue_whose_worker_is_busy_too(self):
         for queue in ("first", "second"):
             enqueue(queue, count=9, seconds=LONG)
@@ -125,6 +130,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.starts("reports", 2)
         self.assertEqual([*Job.objects.due().filter(gated=True)], waiter)
 
+    @tag("exhaustive")
     def test_queue_without_a_handler_holds_no_key(self):
         enqueue("unhandled", ["one"], count=3)
         enqueue("small", ["one"], count=5)
@@ -144,6 +150,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.starts("small", 1, ticks=8)
         self.assertEqual(self.starts("low", 1), holder)
 
+    @tag("exhaustive", "locks")
     def test_queue_that_takes_turns_keeps_its_key(self):
         enqueue("high", count=9, seconds=LONG)
         enqueue("middle", count=9, seconds=LONG)
@@ -156,6 +163,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.assertEqual([job for job in self.started if job.gated][:1], holder)
 
 
+@tag("exhaustive")
 class PropertyTests(SimulationMixin, TestCase):
     """Checks each poll against the job table as it was before."""
 

@@ -62,7 +62,7 @@ class TaskCase(Quiet, GatesMixin, TestCase):
         return [charge.using(**options).enqueue(name) for name in names]
 
 
-@tag("writes")
+@tag("exhaustive", "locks", "writes")
 class PauseTests(TaskCase):
     def test_only_the_paused_task_waits(self):
         self.charges("ab")
@@ -168,6 +168,7 @@ class PauseTests(TaskCase):
         self.assertIn("paused by ann 2 h", hold.description)
 
 
+@tag("exhaustive", "locks")
 class ThrottleTests(TaskCase):
     def test_throttle_ends_a_pause(self):
         pause()
@@ -210,6 +211,7 @@ class ThrottleTests(TaskCase):
         self.leased("b")
 
 
+@tag("exhaustive")
 class OtherGatesTests(TaskCase):
     def setUp(self):
         super().setUp()
@@ -265,6 +267,7 @@ class OtherGatesTests(TaskCase):
 
 
 class NameTests(TaskCase):
+    @tag("exhaustive")
     def test_old_and_new_names_are_the_same_task(self):
         names = [charge.module_path, f"{__name__}.old_charge"]
         for paused, resumed in (names[::-1], names):
@@ -282,6 +285,7 @@ class NameTests(TaskCase):
         self.enterContext(mock.patch.object(sys, "path", [folder, *sys.path]))
         self.addCleanup(sys.modules.pop, "moved_tasks", None)
 
+    @tag("exhaustive")
     def test_pause_by_an_alias_reaches_processes_that_have_not_imported_it(self):
         self.add_module_with_alias()
         for end_pause in (resume, lambda: throttle(1)):
@@ -293,6 +297,7 @@ class NameTests(TaskCase):
             self.assertFalse([one for one in held_tasks("default").values() if one.is_paused])
             self.assert_runs("a")
 
+    @tag("exhaustive")
     def test_old_name_in_a_module_that_is_not_imported_yet(self):
         self.add_module_with_alias()
         pause()

@@ -3,7 +3,7 @@
 from itertools import product
 from unittest import mock
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Limit, Queue, Rate, Unique, transitions, wait
 from django_nobroker.gates import Gates
@@ -125,6 +125,7 @@ class UniqueTests(GatesMixin, TestCase):
                         admit()
                 self.finish("default")
 
+    @tag("exhaustive", "locks")
     def test_survivor_takes_earliest_due_time_latest_expiry_and_highest_priority(self):
         slow = {"delay": HOUR, "expires": 2 * HOUR, "priority": -5}
         fast = {"expires": 9 * HOUR, "priority": 7}
@@ -159,6 +160,7 @@ class UniqueTests(GatesMixin, TestCase):
         self.assertEqual(wait(duplicate, 0), first)
 
 
+@tag("exhaustive", "locks")
 class DebounceTests(GatesMixin, TestCase):
     def edit_every_40_minutes(self, unique):
         for number in range(3):

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.db import connection
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Batch, Limit, Queue, Unique, sql
 from django_nobroker.models import Ticket
@@ -71,6 +71,7 @@ class WakeUpTests(Fast, SimulationMixin, TransactionTestCase):
         self.assertFalse(Ticket.objects.filter(job=claimed.job.id))
         return counter
 
+    @tag("exhaustive", "locks")
     def test_gated_job_takes_as_many_statements_with_ten_workers_as_with_two(self):
         for gates in ({"limit": Limit(1, "{payload}")}, {"unique": Unique()}, {"ordered": "key"}):
             with self.subTest(gates):

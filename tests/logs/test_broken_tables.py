@@ -127,13 +127,13 @@ class DutyTests(Quiet, TransactionTestCase):
         Schedule.objects.all().delete()
         return job
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_table_is_read_only_or_fails(self):
         for fault, table in product((read_only, failing), TABLES):
             with self.subTest(fault.__name__, table=table):
                 self.assert_duties_go_on(fault(table))
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     @skipIf(connection.vendor == "sqlite", "SQLite can't lock one table")
     def test_table_is_locked(self):
         for table in TABLES:

@@ -42,6 +42,7 @@ class DisplayCase(Quiet, TestCase):
         return self.html(job), nobroker("show", job.pk), str(as_json("show", job.pk))
 
 
+@tag("exhaustive")
 class LayoutTests(DisplayCase):
     def test_each_log_is_shown_once_beside_its_run(self):
         def handler(job):
@@ -106,6 +107,7 @@ class MaskingTests(DisplayCase):
             self.assertIn(shown, output)
             self.assertNotRegex(output, "zqxj|kvwy")
 
+    @tag("exhaustive")
     def test_secret_is_shown_only_with_the_permission(self):
         job = dead_after(f"Using {SECRET}", "GET https://ann:kvwy@example.com/")
         self.assert_masked(job)
@@ -113,6 +115,7 @@ class MaskingTests(DisplayCase):
         self.client.force_login(staff("view_job", "unmask_job", name="trusted"))
         self.assertIn(f"Using {SECRET}", self.html(job))
 
+    @tag("exhaustive")
     def test_colors_are_removed_and_hide_no_secret(self):
         text = "\x1b[36mapi_key\x1b(B\x1b[m=\x1b[38;5;1m\x1b[Kkvwy0123456789abcdef\x1b[0m"
         self.assert_masked(job := dead_after(text), "api_key=●●●●●●")
@@ -132,6 +135,7 @@ class MaskingTests(DisplayCase):
                     job = dead_after(at_start, at_end, secret=secret)
                     self.assert_masked(job, "characters cut")
 
+    @tag("exhaustive")
     def test_corrections_remove_the_old_secret(self):
         job = dead_after(f"Using {SECRET}")
         for text in (f'{{"password": "{SECRET}", "n": 1}}', '{"password": "another one"}'):
@@ -139,6 +143,7 @@ class MaskingTests(DisplayCase):
             self.assert_masked(job)
         self.assertEqual(messages(job), [["Using ●●●●●●"]])
 
+    @tag("exhaustive")
     def test_log_is_hidden_after_any_other_change_of_the_payload(self):
         job = dead_after(f"Using {SECRET}")
         transitions.edit(Queue().jobs, payload_text="{}")
@@ -147,6 +152,7 @@ class MaskingTests(DisplayCase):
         self.assert_masked(job, "Hidden because")
         self.assertIn(f"Using {SECRET}", nobroker("show", job.pk, "--secrets"))
 
+    @tag("exhaustive")
     def test_large_payload_is_covered(self):
         job = dead_after(f"Using {SECRET}", secret=[SECRET, "é" * 40_000])
         self.assert_masked(job)
@@ -158,6 +164,7 @@ class MaskingTests(DisplayCase):
         job.steps.all().delete()
         self.assert_masked(job)
 
+    @tag("exhaustive")
     def test_secrets_of_later_steps_and_results_are_masked(self):
         first, second = (dead_after(f"Using {SECRET}", secret="") for _ in range(2))
         first.steps.create(name="token", kind="step", value=f'"{SECRET}"')
@@ -171,6 +178,7 @@ class MaskingTests(DisplayCase):
         self.assertEqual(transitions.rerun(Queue().jobs), 1)
         self.assert_masked(job)
 
+    @tag("exhaustive", "locks")
     def test_secret_of_a_later_step_stays_masked_after_a_restart(self):
         for restart in (
             lambda job: transitions.restart(Queue().jobs.filter(pk=job.pk)),

@@ -6,7 +6,7 @@ import time
 from unittest import mock
 
 from django.contrib.auth.models import User
-from django.test import override_settings
+from django.test import override_settings, tag
 
 from django_nobroker import Queue
 from django_nobroker.worker import renewal
@@ -59,6 +59,7 @@ class RunningTests(LimitCase):
         work(lambda job: logger.info(Slow()), concurrency=2)
         self.assertEqual(list(map(messages, jobs)), [[["met"]]] * 2)
 
+    @tag("exhaustive", "locks")
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 1})
     @mock.patch.object(renewal, "RENEW_BELOW", 2)
     def test_warning_about_a_long_run_has_the_stack(self):
@@ -79,6 +80,7 @@ class RunningTests(LimitCase):
                 self.assertEqual(said.records[0].getMessage(), line)
 
 
+@tag("exhaustive", "locks")
 class TerminationTests(LimitCase):
     def assert_shows_the_place(self, handler):
         with self.assertLogs("django_nobroker", "WARNING") as said:

@@ -6,7 +6,7 @@ from unittest import mock, skipUnless
 
 from django.contrib.auth.models import User
 from django.db import OperationalError, connection, transaction
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, transitions
 from django_nobroker.clock import Ahead
@@ -33,6 +33,7 @@ def logged_jobs():
     return sorted(AttemptLog.objects.values_list("job", flat=True))
 
 
+@tag("exhaustive")
 class DeletionTests(TestCase):
     def setUp(self):
         store_logs(self)
@@ -166,6 +167,7 @@ class FailureTests(Quiet, TransactionTestCase):
         bench.maintenance.logs.finish()
         self.assertEqual(messages(job), [["unclosed session", "first", "last"]])
 
+    @tag("exhaustive", "locks")
     @mock.patch.object(retention, "LOG_WINDOW", 1)
     def test_compact_deletes_all_orphans(self):
         for _ in range(3):

@@ -4,6 +4,8 @@ import io
 from datetime import UTC, datetime
 from unittest import mock
 
+from django.test import tag
+
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.reports.errors import causes
@@ -18,6 +20,7 @@ def ids(*args):
     return sorted(row["id"] for row in as_json(*args))
 
 
+@tag("exhaustive")
 class ByErrorTests(VerbCase):
     @mock.patch.object(causes, "SAMPLE", 5)
     def test_each_row_has_its_exact_causes(self):
@@ -48,6 +51,7 @@ class ByErrorTests(VerbCase):
 
 
 class LikeTests(VerbCase):
+    @tag("exhaustive")
     @mock.patch.multiple(operate, CHUNK=3, READ_AHEAD=6)
     def test_requeue_and_discard_apply_to_one_cause(self):
         unavailable, unpaid = outage()
@@ -60,6 +64,7 @@ class LikeTests(VerbCase):
         self.assertEqual(done, {"discarded": 10})
         self.assertCountEqual(Job.objects.dead(), elsewhere)
 
+    @tag("exhaustive")
     def test_like_is_a_filter_of_list_retry_cancel_and_skip(self):
         down, unpaid = (fail(2, error=OSError(text)) for text in ("503 down", "402 unpaid"))
         [letter], [other] = (
@@ -82,6 +87,7 @@ class LikeTests(VerbCase):
         self.assertCountEqual(Job.objects.dead(), letters)
 
 
+@tag("exhaustive")
 class FilterTests(VerbCase):
     def test_search_finds_messages_but_no_secrets(self):
         [job] = dead(payload_text='{"password": "hunter2"}', last_error="hunter2 is 100% wrong")

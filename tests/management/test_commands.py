@@ -6,7 +6,7 @@ from unittest import mock
 
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Queue, transitions
 from django_nobroker.models import Format, WorkerProcess
@@ -52,6 +52,7 @@ class WorkTests(Quiet, TestCase):
         nobroker_work()
         self.assertEqual(states(mine, other), ["done", "ready"])
 
+    @tag("exhaustive")
     def test_queue_and_exclude_select_the_served_queues(self):
         for options, served, words in (
             ({"queue": "a"}, "a", "serves a,"),

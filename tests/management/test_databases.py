@@ -5,7 +5,7 @@ from unittest import mock
 
 from django.core.management import CommandError, call_command
 from django.db import connections
-from django.test import RequestFactory, TestCase, override_settings
+from django.test import RequestFactory, TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, views
 from django_nobroker.sql import checks
@@ -65,6 +65,7 @@ class SystemCheckTests(LedgerMixin, TestCase):
                 self.assertIn(f"not tested on {name}", warning.msg)
 
 
+@tag("exhaustive")
 class CommandTests(LedgerMixin, TestCase):
     def setUp(self):
         self.job = Job.objects.using("ledger").create(task="gone.task", payload_text="{}")

@@ -2,6 +2,8 @@
 
 from io import StringIO
 
+from django.test import tag
+
 from django_nobroker import Job, Queue
 from django_nobroker.clock import Now
 from tests.support.commands import VerbCase, as_json, nobroker
@@ -30,6 +32,7 @@ class PurgeTests(VerbCase):
         self.assertRegex(self.refused("compact"), "job_id.*purge QUEUE --task")
 
 
+@tag("exhaustive")
 class CancelTests(VerbCase):
     def test_only_the_jobs_in_the_state_are_cancelled(self):
         running, due, scheduled = (Queue().enqueue(1, delay=delay) for delay in (0, 0, 3600))

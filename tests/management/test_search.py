@@ -3,6 +3,8 @@
 from io import StringIO
 from unittest import mock
 
+from django.test import tag
+
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.reports.search import text_search
@@ -16,6 +18,7 @@ def warnings_of(*args):
 
 
 class SearchTests(VerbCase):
+    @tag("exhaustive")
     def test_part_of_a_name_changes_no_job_and_gets_a_hint(self):
         dead(subject="auth.user:4711")
         Queue().enqueue({}, subject="auth.user:4711")

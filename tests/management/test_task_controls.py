@@ -2,6 +2,8 @@
 
 from io import StringIO
 
+from django.test import tag
+
 from django_nobroker import __version__
 from django_nobroker.models import KeyControl, QueueControl, WorkerProcess
 from django_nobroker.reports.task_controls import held_tasks
@@ -19,6 +21,7 @@ def warnings(*args):
 
 
 class TaskControlTests(VerbCase):
+    @tag("exhaustive")
     def test_pause_throttle_and_resume(self):
         add.enqueue(1)
         self.assertEqual(as_json("pause", "--task", TASK), {"paused": [TASK]})
@@ -30,6 +33,7 @@ class TaskControlTests(VerbCase):
         self.assertEqual(as_json("resume", "--task", TASK), {"resumed": [TASK], "not_paused": []})
         self.assertEqual(as_json("resume", "--task", TASK), {"resumed": [], "not_paused": [TASK]})
 
+    @tag("exhaustive")
     def test_show_and_list_name_the_pause_before_and_after_the_job_is_held(self):
         job = add.enqueue(1)
         nobroker("pause", "--task", TASK, "--for", 7200)
@@ -81,6 +85,7 @@ class TaskControlTests(VerbCase):
         self.assertIn("2 workers run a release before 0.12", warnings("pause", "--task", TASK))
 
 
+@tag("exhaustive")
 class DatabaseTests(LedgerMixin, VerbCase):
     def held(self):
         return [alias for alias in ("default", "ledger") if held_tasks(alias)]

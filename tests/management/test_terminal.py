@@ -19,7 +19,6 @@ def nobroker(*args, **options):
 @alone
 @tag("any-database")
 class ProgramTests(TransactionTestCase):
-    @tag("smoke")
     def test_enqueue_reads_a_pipe_and_list_prints_json(self):
         enqueue = nobroker("enqueue", "-", "--json", stdin=subprocess.PIPE)
         output, _ = enqueue.communicate('{"n": 1}\n{"n": 2}\n', timeout=60)

@@ -72,7 +72,7 @@ class Async:
         pass
 
 
-@tag("any-database")
+@tag("exhaustive", "any-database")
 class ChainTests(Quiet, TestCase):
     def setUp(self):
         super().setUp()

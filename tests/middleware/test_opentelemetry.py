@@ -6,7 +6,7 @@ from unittest import mock
 
 from asgiref.sync import sync_to_async
 from django.core.management import call_command
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 from opentelemetry import trace
 from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 from opentelemetry.sdk.trace import TracerProvider
@@ -71,6 +71,7 @@ class TracingTests(TransactionTestCase):
             names.insert(0, span.name)
         return names
 
+    @tag("exhaustive")
     def test_each_attempt_is_linked_to_its_enqueue_in_the_trace_of_the_request(self):
         for handler in (handle, ahandle, handle_atomic):
             with self.subTest(handler=handler.__name__):

@@ -5,7 +5,7 @@ import json
 from unittest import mock
 
 from django.core.management import call_command
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, SerializationError, policy, tasks, transitions
 from django_nobroker.clock import Now
@@ -97,10 +97,12 @@ class InlineBrokenPayloadTests(BrokenPayloads, TestCase):
     pass
 
 
+@tag("exhaustive", "locks")
 class ThreadedBrokenPayloadTests(BrokenPayloads, TransactionTestCase):
     pass
 
 
+@tag("exhaustive", "locks")
 class ListTests(Quiet, TestCase):
     """Every list can be read, whatever is in the rows."""
 
@@ -151,6 +153,7 @@ class ListTests(Quiet, TestCase):
         self.assertFalse(Attempt.objects.exists())
 
 
+@tag("exhaustive", "locks")
 class WaitingTests(Quiet, TestCase):
     """Jobs that no worker can run wait, untouched, and the log says so."""
 
@@ -197,6 +200,7 @@ class WaitingTests(Quiet, TestCase):
             self.assertEqual((job.state, job.attempts), ("ready", 0))
 
 
+@tag("exhaustive", "locks")
 class ReapTests(Quiet, TestCase):
     """One bad row among the expired ones stops none of the others."""
 

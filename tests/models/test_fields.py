@@ -5,7 +5,7 @@ from unittest import skipUnless
 
 from django.db import connection
 from django.db.models import Max, Q, Subquery
-from django.test import SimpleTestCase, TestCase, override_settings
+from django.test import SimpleTestCase, TestCase, override_settings, tag
 
 from django_nobroker import Queue
 from django_nobroker.fields import UTCDateTimeField, seconds_between
@@ -74,6 +74,7 @@ class UTCDateTimeTests(TestCase):
                 self.assertEqual(found, WHEN)
 
 
+@tag("exhaustive")
 class ComparisonTests(TestCase):
     def test_a_time_is_neither_before_nor_after_itself(self):
         job = Queue().enqueue({})
@@ -122,6 +123,7 @@ class UncheckedTimeTests(TestCase):
             if connection.vendor == "mysql":
                 cursor.execute("SET sql_mode = @strict")
 
+    @tag("exhaustive")
     def test_invalid_stored_time_reads_as_none(self):
         job = Queue().enqueue({})
         WorkerProcess.objects.create(identity="odd", queues="*")
@@ -148,6 +150,7 @@ class UncheckedTimeTests(TestCase):
                 self.assertTrue(Job.objects.filter(expired_seen_at__in=seen).exists())
 
 
+@tag("exhaustive")
 class SubqueryTests(TestCase):
     """What a subquery finds is compared with columns, not read by Python."""
 

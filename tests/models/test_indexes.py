@@ -2,7 +2,7 @@
 
 from django.db import connection, models
 from django.db.migrations.writer import MigrationWriter
-from django.test import SimpleTestCase, TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase, tag
 
 from django_nobroker.indexes import KeyConstraint, PartialIndex
 from django_nobroker.models import Job
@@ -60,6 +60,7 @@ class SchemaTests(TransactionTestCase):
         if connection.features.supports_partial_indexes:
             self.assertRegex(made, "WHERE .job_id. IS NOT NULL")
 
+    @tag("exhaustive")
     def test_all_named_indexes_exist(self):
         with connection.cursor() as cursor:
             found = connection.introspection.get_constraints(cursor, Job._meta.db_table)

@@ -11,7 +11,7 @@ from django.apps import apps
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db.models import Value
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import extend_sys_path
 
 from django_nobroker import Batch, Job, Queue
@@ -26,6 +26,7 @@ CALL = '{"args": [1]}'
 OLD = "tests.task_samples.old_name"
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class AliasTests(TestCase):
     def setUp(self):

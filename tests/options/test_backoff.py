@@ -2,7 +2,7 @@
 
 import math
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,6 +37,7 @@ class CeilingTests(SimpleTestCase):
         self.assertEqual(BackoffPolicy(factor=0, jitter=0).delay(2), 0)
 
 
+@tag("exhaustive")
 class DelayTests(SimpleTestCase):
     @given(
         base=st.floats(0, MAX_DELAY),

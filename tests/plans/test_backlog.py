@@ -95,15 +95,18 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
             if excessive:
                 self.fail("\n".join(["These statements read too much.", *excessive.values()]))
 
+    @tag("locks")
     def test_empty_tables(self):
         analyze("VACUUM ANALYZE")
         self.check()
 
+    @tag("locks")
     def test_only_done_jobs(self):
         finish(SIZE)
         analyze("VACUUM ANALYZE")
         self.check()
 
+    @tag("locks")
     def test_only_tickets_of_finished_batches(self):
         for _ in range(2):
             finish(SIZE // 6, batch=Batch())
@@ -111,6 +114,7 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
         analyze("VACUUM ANALYZE")
         self.check()
 
+    @tag("locks")
     def test_many_pages_with_two_rows(self):
         finish(SIZE, batch=Batch())
         # The rows on the last pages keep VACUUM from shrinking the tables.
@@ -122,6 +126,7 @@ class SuddenBacklogTests(Quiet, TransactionTestCase):
         # it may scan the tickets even for `gate = 'a'`, but it must not do so twice.
         self.check(by_default=3 * SIZE)
 
+    @tag("locks")
     def test_tables_analyzed_empty_but_not_vacuumed(self):
         finish(100, limit=Limit(1, key="past:{number}"))
         analyze()

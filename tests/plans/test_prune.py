@@ -1,7 +1,7 @@
 """Deleting what is old, from millions of rows: each batch reads no more than it deletes."""
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Queue, conf, transitions
 from django_nobroker.clock import Ahead
@@ -25,6 +25,7 @@ BY_ID = {
 }[connection.vendor]
 
 
+@tag("exhaustive", "locks")
 class PruneTests(Fast, TestCase):
     """Of a table that no statistics have been gathered of."""
 

@@ -1,7 +1,7 @@
 """The reader distinguishes scans, walks, searches and sorts, so a bad plan would be noticed."""
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker.models import Job
 
@@ -62,6 +62,7 @@ class ReadingTests(OnTables, TestCase):
         update = "UPDATE nobroker_job SET fence = 1 WHERE id = 5"
         self.assertTrue(explain(connection, update, ()).locks)
 
+    @tag("exhaustive", "locks")
     def test_plan_tables_match_the_migrations(self):
         with connection.cursor() as cursor:
             made = connection.introspection.get_constraints(cursor, Job._meta.db_table)

@@ -34,6 +34,7 @@ def run(coroutine):
         asyncio.run(sync_to_async(connections.close_all)())
 
 
+@tag("exhaustive")
 class FormTests(SimpleTestCase):
     async def test_every_method_has_an_async_form_that_calls_it(self):
         for name, method in inspect.getmembers(Queue, inspect.isfunction):

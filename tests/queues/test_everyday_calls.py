@@ -9,7 +9,7 @@ from unittest import skipUnless
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.core.management import call_command
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.utils import timezone
 from django.utils.functional import SimpleLazyObject
 
@@ -263,6 +263,7 @@ class ProgressTests(Quiet, TestCase):
         self.assertRaises(LeaseLost, fresh(job).set_progress, 0.5)
 
 
+@tag("exhaustive")
 class TimeoutTests(Quiet, TransactionTestCase):
     @needs_tasks
     def test_limit_of_a_call_overrides_the_policy(self):

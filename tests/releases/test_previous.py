@@ -91,7 +91,6 @@ class PreviousPackageTests(PreviousReleaseMixin, TransactionTestCase):
                 expected = [Queue("cached").stats(), Limit(2, key="erp"), BackoffPolicy()]
                 self.assertEqual(others, expected)
 
-    @tag("smoke")
     def test_previous_release_enqueues_and_runs_jobs_in_current_tables(self):
         queue = Queue("deploy")
         queue.enqueue("enqueued by this release")

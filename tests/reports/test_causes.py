@@ -163,6 +163,7 @@ def duplicate(n):
         User.objects.create(username=f"user{n}")
 
 
+@tag("exhaustive")
 class LibraryTests(TestCase):
     def assert_told_apart(self, *failures):
         """Let each function fail for several jobs, and expect exactly one cause for each."""
@@ -239,7 +240,7 @@ class ReadingTests(TestCase):
                         dead(payload_text=payload, last_error=f"{secret} was refused")
                     self.assertEqual(counts(), {"●●●●●● was refused": 3})
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_sample_covers_small_groups_and_all_parts_of_large_ones(self):
         died_of(*["old"] * 100, *["new"] * 100)
         died_of("rare", "rare", queue="sync")
@@ -264,6 +265,7 @@ class ReadingTests(TestCase):
 
 
 class AmongTests(TestCase):
+    @tag("exhaustive")
     def test_more_ids_than_a_query_may_have_parameters(self):
         first, second, third = dead(3)
         jobs = Job.objects.filter(Among([first.pk, *range(third.pk, third.pk + 70_000)]))

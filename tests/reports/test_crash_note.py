@@ -1,6 +1,6 @@
 """An error that follows a lost lease is shown with a note about the crash."""
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -34,6 +34,7 @@ class CrashNoteTests(Quiet, TestCase):
         verbs = [["show", str(pk)], ["dlq"], ["dlq", "--by-error"], ["list", "--json"]]
         return [*(self.client.get(url).text for url in pages), *(nobroker(*verb) for verb in verbs)]
 
+    @tag("exhaustive")
     def test_error_after_a_lost_lease_has_the_note_in_every_output(self):
         Queue().enqueue(1, max_attempts=2)
         self.crash()
@@ -43,6 +44,7 @@ class CrashNoteTests(Quiet, TestCase):
             self.assertIn("previous sync", text)
             self.assertRegex(text, NOTE)
 
+    @tag("exhaustive")
     def test_error_without_a_lost_lease_has_no_note(self):
         Queue().enqueue(1, max_attempts=1)
         work(refuse)

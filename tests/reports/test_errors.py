@@ -10,7 +10,7 @@ from io import StringIO
 from django.core.management import call_command
 from django.forms import Form
 from django.template import Context, Engine
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker.models import Attempt, Job
 from django_nobroker.output.texts import JobTexts
@@ -93,6 +93,7 @@ class MaskingTests(TestCase):
                 self.assertNotIn(secret, line)
 
 
+@tag("exhaustive")
 class CutTests(TestCase):
     def test_wrapped_error_is_read_from_either_part(self):
         def long(reason):
@@ -235,6 +236,7 @@ class CauseTests(TestCase):
         self.assertEqual(json.loads(self.dlq("--search", "swordf", "--json")), [])
         self.assertEqual(len(json.loads(self.dlq("--search", "WAS refused", "--json"))), 3)
 
+    @tag("exhaustive", "locks")
     def test_terminal_shows_and_discards_a_wrapped_cause(self):
         down, unpaid = bury(wrapped, "down"), bury(wrapped, "unpaid")
         self.assertIn("OSError: unpaid", self.dlq("--by-error"))

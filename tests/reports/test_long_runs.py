@@ -8,7 +8,7 @@ from operator import attrgetter
 from unittest import skipUnless
 
 from django.core.management import call_command
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, policy
 from django_nobroker.clock import Ahead, Now
@@ -33,6 +33,7 @@ if SUPPORTED:
         pass
 
 
+@tag("exhaustive")
 class LongRunTests(TestCase):
     def warnings(self, timeout=None, **columns):
         """Return the warnings about a job that has run for an hour. The admin must agree."""

@@ -4,7 +4,7 @@ import random
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker.reports.health import slowdowns
 from django_nobroker.reports.health.slowdowns import Step, slow_from
@@ -49,6 +49,7 @@ class SlowTests(SimpleTestCase):
 
 
 class SearchTests(TestCase):
+    @tag("exhaustive")
     def test_doubling_is_found_at_any_time_of_the_last_day(self):
         now = datetime.now(UTC).replace(minute=30)
         changes = (2, 15, 45, 150, 400, 800, 1300)

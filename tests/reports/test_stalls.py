@@ -7,7 +7,7 @@ from unittest import mock, skipIf, skipUnless
 
 from django.db import connection
 from django.db.models.sql.compiler import SQLCompiler
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Batch, Limit, Queue, transitions
@@ -67,6 +67,7 @@ class HealthCase(Quiet, TestCase):
         self.assert_problem(f"{job.queue} (job {job.pk})", metric)
 
 
+@tag("exhaustive")
 class StalledTests(HealthCase):
     @override_settings(NOBROKER={"QUEUES": {"email": {"HANDLER": "builtins.id"}}})
     def test_mistyped_queue_beside_a_working_one_is_stalled(self):
@@ -149,6 +150,7 @@ class StalledTests(HealthCase):
             self.assert_healthy()
 
 
+@tag("exhaustive")
 class HealthyTests(HealthCase):
     def test_paused_queue_is_healthy(self):
         self.backlog()
@@ -214,6 +216,7 @@ class HealthyTests(HealthCase):
                 self.assert_healthy()
 
 
+@tag("exhaustive")
 class ExpiredLeaseTests(HealthCase):
     METRIC = 'nobroker_queue_lease_expired{queue="default"}'
 
@@ -267,6 +270,7 @@ class WriteLockTests(TransactionTestCase):
         self.assertIn("longer than MAX_WAIT", self.check_while_locked().problems[-1])
 
 
+@tag("exhaustive")
 class MissingWorkerTests(HealthCase):
     METRIC = 'nobroker_queue_unserved{queue="default"}'
 
@@ -315,6 +319,7 @@ class MissingWorkerTests(HealthCase):
         self.assert_warning("not scheduled yet: sync")
 
 
+@tag("exhaustive")
 class FailingQueueTests(HealthCase):
     def finish(self, *outcomes, max_attempts=1):
         for outcome in outcomes:
@@ -382,6 +387,7 @@ class BlockerTests(HealthCase):
             alter(job, available_at=job.available_at - timedelta(hours=1))
         return jobs
 
+    @tag("exhaustive")
     def test_hung_holder_of_a_key_is_a_problem(self):
         for gate in ({"ordered": "key"}, {"limit": Limit(1, key="key")}):
             with self.subTest(gate):
@@ -428,6 +434,7 @@ class PeriodicTests(HealthCase):
         with self.settings(NOBROKER={"PERIODIC": entries}):
             return Bench()
 
+    @tag("exhaustive")
     def test_repeatedly_skipped_schedule_is_a_problem(self):
         self.bench("sync").maintenance.tick()
         periodic.run_now("default", "sync")
@@ -443,6 +450,7 @@ class PeriodicTests(HealthCase):
         Queue("sync").ack(job)
         self.assert_healthy()
 
+    @tag("exhaustive")
     def test_conflicting_settings_are_a_problem_after_a_deploy(self):
         for names in (["billing"], ["shop"], ["billing"]):
             self.bench(*names).maintenance.tick()

@@ -59,6 +59,7 @@ class StateTests(VerbCase):
         self.assertEqual(Job.objects.get(pk=self.ids["retrying"]).attempts, 1)
         self.assertEqual(Job.objects.get(pk=self.ids["dead"]).attempts, 0)
 
+    @tag("exhaustive", "locks")
     def test_retry_by_filter_defaults_to_retrying_jobs(self):
         self.refused("retry", "--yes")
         self.refused("retry", "nosuch", "--yes", code=1)

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.utils import timezone
 
 from django_nobroker.admin.display.task_charts import Interval, charted
@@ -18,6 +18,7 @@ AUTUMN = datetime(2126, 10, 27, 9, 7, tzinfo=UTC)
 
 
 class PeriodTests(TestCase):
+    @tag("exhaustive")
     def test_each_attempt_is_in_its_own_step_in_any_time_zone(self):
         ends = [AUTUMN - timedelta(minutes=ago**3 // 3) for ago in range(42)]
         for end in ends:

@@ -4,7 +4,7 @@ from unittest import mock
 
 from django.contrib.auth.models import Permission, User
 from django.db import OperationalError, connections
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import include, path
 
 from django_nobroker import Queue, views
@@ -24,6 +24,7 @@ class ViewCase(TestCase):
         return self.client.get(f"/nobroker/{page}", headers=headers)
 
 
+@tag("exhaustive")
 class AccessTests(ViewCase):
     def statuses(self, token=None):
         return {self.get(page, token).status_code for page in PAGES}

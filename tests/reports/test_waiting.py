@@ -1,6 +1,6 @@
 """Why a job is not running: correct in each state, and fast however many jobs there are."""
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.clock import Ahead, Now
@@ -92,6 +92,7 @@ class WaitingTests(TestCase):
         job = self.queue.enqueue({})
         self.assertEqual(found(job), [Wait(WaitReason.BEHIND, ahead=reasons.MOST_AHEAD + 1)])
 
+    @tag("exhaustive")
     def test_many_lanes_take_no_more_queries(self):
         for priority in range(-100, 101):
             self.queue.enqueue(priority, priority=priority)

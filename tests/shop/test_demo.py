@@ -57,6 +57,7 @@ class TallyTests(Quiet, TestCase):
         self.assertEqual(len({len(line) for line in lines}), 1)
 
 
+@tag("exhaustive")
 class WarehouseTests(SimpleTestCase):
     def post(self, warehouse, body):
         """Return the status of the answer."""

@@ -4,7 +4,7 @@ from django.contrib import admin
 from django.contrib.auth.models import User
 from django.core import mail
 from django.core.files.storage import default_storage
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import path, reverse
 
 from testproject import settings as project
@@ -29,6 +29,7 @@ class AdminTests(Shop, TestCase):
         self.assertEqual(self.work().succeeded, 3)
         self.assertEqual(mail.outbox[0].to, ["staff@example.org"])
 
+    @tag("exhaustive")
     def test_several_edits_publish_the_prices_once(self):
         url = reverse("admin:shop_product_change", args=[self.apples.pk])
         for price in ("3.00", "4.00"):

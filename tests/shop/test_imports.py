@@ -39,6 +39,7 @@ class ImportTests(Shop, TestCase):
         run_due(ignore_rates=True, skip_delays=True, **options)
         return Upload.objects.latest("pk").status
 
+    @tag("exhaustive")
     def test_approval(self):
         upload = self.upload()
         run_interrupted(ignore_rates=True)
@@ -54,18 +55,21 @@ class ImportTests(Shop, TestCase):
         self.assertEqual(recipients, [["ada@customers.example"], ["manager@orchard.example"]])
         self.assertIn("2 of 3 contacts", mail.outbox[0].body)
 
+    @tag("exhaustive")
     def test_rejection(self):
         self.upload()
         self.assertEqual(self.run_jobs(), "REVIEW")
         self.manager.post(f"{self.url}decide/", {"reject": ""})
         self.assertEqual(self.run_jobs(), "REJECTED")
 
+    @tag("exhaustive")
     def test_decision_after_the_timeout_changes_nothing(self):
         self.upload()
         self.assertEqual(self.run_jobs(time_out=True), "EXPIRED")
         self.manager.post(f"{self.url}decide/", {"approve": ""})
         self.assertEqual((self.run_jobs(), Upload.objects.get().reviewer), ("EXPIRED", None))
 
+    @tag("exhaustive")
     def test_failed_request_sends_no_decision(self):
         self.upload()
         self.run_jobs()
@@ -74,6 +78,7 @@ class ImportTests(Shop, TestCase):
             self.manager.post(f"{self.url}decide/", {"approve": ""})
         self.assertEqual(self.run_jobs(), "REVIEW")
 
+    @tag("exhaustive")
     def test_cancel_stops_the_rows_and_the_report(self):
         upload = self.upload([f"user{number}@acme.example" for number in range(40)])
         self.work(max_jobs=4)

@@ -4,7 +4,7 @@ from unittest import mock
 
 from django.core import mail
 from django.core.files.base import ContentFile
-from django.test import TestCase
+from django.test import TestCase, tag
 from PIL import Image
 
 from django_nobroker import Queue
@@ -46,6 +46,7 @@ class MailTests(Shop, TestCase):
         self.assertEqual(states(bad, good), ["dead", "done"])
 
 
+@tag("exhaustive")
 class ThumbnailTests(Shop, TestCase):
     def test_picture_gets_thumbnails_at_both_widths(self):
         product = self.product()
@@ -83,6 +84,7 @@ class ThumbnailTests(Shop, TestCase):
         self.assertEqual(self.work().dead, 2)
 
 
+@tag("exhaustive")
 class WebhookTests(Shop, TestCase):
     def test_warehouse_is_notified_once(self):
         order, job = self.order(1)

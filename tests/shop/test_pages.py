@@ -2,7 +2,7 @@
 
 from django.contrib.auth.models import User
 from django.core import mail
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
@@ -56,10 +56,12 @@ class SignUpTests(SignUp, TestCase):
     pass
 
 
+@tag("exhaustive")
 class CommittedSignUpTests(SignUp, TransactionTestCase):
     pass
 
 
+@tag("exhaustive")
 class OrderTests(Shop, TestCase):
     def setUp(self):
         super().setUp()
@@ -115,6 +117,7 @@ class OrderTests(Shop, TestCase):
         self.assertNotContains(self.client.get("/orders/"), f"No. {order.pk}")
 
 
+@tag("exhaustive")
 class CatalogueTests(Shop, TestCase):
     def test_new_product_enqueues_its_thumbnails(self):
         product = self.product()

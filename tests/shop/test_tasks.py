@@ -9,7 +9,7 @@ from unittest import skipUnless
 
 from django.core import mail
 from django.db import transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
@@ -106,6 +106,7 @@ class PageTests(JobAssertions, Shop, TestCase):
         self.assertEqual((result.return_value, line.quantity), (5, 5))
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class TransactionTests(Shop, TransactionTestCase):
     """No on_commit() is needed, and none does harm."""

@@ -30,6 +30,7 @@ def nothing(job):
     pass
 
 
+@tag("exhaustive", "locks")
 class MigrationTests(TestCase):
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 9, "QUEUES": {"a": {}, "b": {"KEEP_DONE": 0}}})
     def test_no_migration_is_needed_for_any_language_or_time_zone(self):
@@ -44,7 +45,7 @@ class MigrationTests(TestCase):
 
 
 class ThereAndBackTests(Quiet, TransactionTestCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_migrating_to_zero_and_back_gives_working_tables(self):
         queue.enqueue_many(range(5))
         try:

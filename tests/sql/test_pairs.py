@@ -7,7 +7,7 @@ It takes effect only where the table says so, and otherwise changes nothing what
 import itertools
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, conf, transitions
 from django_nobroker.models import Job
@@ -117,6 +117,7 @@ FROM_READY = {
 }
 
 
+@tag("exhaustive", "locks")
 class PairTests(TestCase):
     def leased(self, **terms):
         job = Queue().enqueue({}, **terms)

@@ -56,13 +56,14 @@ class RefusedTests(TestCase):
         endless.append({"again": endless})
         self.assertRefused(endless)
 
+    @tag("exhaustive", "locks")
     def test_deeply_nested_bad_value_is_refused(self):
         for levels in (100, 400, 499, 3_000):
             for bad in ({1}, float("nan"), (1,), {1: 1}):
                 with self.subTest(levels=levels, bad=bad):
                     self.assertRefused(nested(levels, bad))
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_too_deep_or_too_large_value_is_refused(self):
         self.assertRefused(nested(501))
         self.assertRefused(nested(200_000))
@@ -78,8 +79,9 @@ class RefusedTests(TestCase):
         self.assertEqual(queue.stats().total, 0)
 
 
+@tag("exhaustive", "locks")
 class SizeTests(TransactionTestCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_large_payloads_round_trip_or_are_refused(self):
         # Quotes and backslashes double in the JSON, and again in a statement.
         for size in (70_000, 1_000_000, 4_000_000):
@@ -100,7 +102,7 @@ class SizeTests(TransactionTestCase):
         [leased] = queue.lease()
         self.assertTrue(leased.payload == value)
 
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_many_large_payloads_are_all_stored(self):
         values = [f"{number}" + '"' * 400_000 for number in range(12)]
         jobs = queue.enqueue_many(values)

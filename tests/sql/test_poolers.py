@@ -7,7 +7,7 @@ from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, connections
-from django.test import SimpleTestCase, TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.sql import checks, poolers
@@ -77,6 +77,7 @@ class PoolTests(Quiet, TransactionTestCase):
         self.assertIn("9 with --concurrency 4", note.msg)
 
 
+@tag("exhaustive", "locks")
 class CrowdedTests(Quiet, TransactionTestCase):
     """The handler gets no connection."""
 

@@ -6,7 +6,7 @@ from functools import partial
 from unittest import mock, skipUnless
 
 from django.db import OperationalError, connection
-from django.test import SimpleTestCase, TestCase, override_settings
+from django.test import SimpleTestCase, TestCase, override_settings, tag
 from hypothesis import example, given
 from hypothesis import settings as limits
 from hypothesis import strategies as st
@@ -22,6 +22,7 @@ from tests.support.dialects import IS_PLAIN
 from tests.support.rows import alter
 
 
+@tag("exhaustive", "locks")
 class PacketTests(SimpleTestCase):
     @given(st.lists(st.integers(0, 400_000), max_size=30), st.integers(1_000, 500_000))
     def test_packets_keep_all_rows_and_fit_the_limit(self, sizes, limit):
@@ -178,6 +179,7 @@ class BatchTests(TestCase):
         self.assertEqual(Queue().stats().done, 1000)
 
 
+@tag("exhaustive", "locks")
 class TextTests(HypothesisTestCase):
     @given(
         st.lists(

@@ -46,6 +46,7 @@ class EnqueueTests(Fast, TestCase):
         self.assertEqual(len(counter), 0, str(counter))
 
 
+@tag("exhaustive", "locks")
 class InlineTests(Fast, Quiet, TestCase):
     def test_counter_ignores_transaction_statements(self):
         with counted() as counter:

@@ -79,7 +79,7 @@ class ReclaimTests(TransactionTestCase):
 
     @skipUnless(connection.vendor != "postgresql", "see ReindexTests")
     @mock.patch.object(reclaiming, "TRIES", 1)
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_long_reader_makes_compact_give_up(self):
         timeout, left = {
             "sqlite": ("PRAGMA busy_timeout", "the database file"),

@@ -4,7 +4,7 @@ from asgiref.sync import async_to_sync
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.core.management import CommandError
-from django.test import override_settings
+from django.test import override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import (
@@ -39,6 +39,7 @@ class ReplaceTests(MessageTestCase):
         self.assertEqual(self.run_due(skip_delays=True).succeeded, 1)
         self.assertEqual(self.received, ["charged", "ann"])
 
+    @tag("exhaustive")
     def test_dead_or_retrying_job_resumes_with_the_new_value(self):
         for max_attempts in (1, 2):
             self.received.clear()
@@ -75,6 +76,7 @@ class ReplaceTests(MessageTestCase):
         with self.assertRaisesMessage(QueueError, "not dead, cancelled or retrying"):
             send(result, "other", replace=True)
 
+    @tag("exhaustive")
     def test_command_replaces_only_with_its_option(self):
         arguments = "send", self.failed().pk, "approval", '{"by": "ann"}'
         with self.assertRaisesMessage(CommandError, "send it again with --replace"):
@@ -82,6 +84,7 @@ class ReplaceTests(MessageTestCase):
         self.assertIn("Retry the job", nobroker(*arguments, "--replace"))
         self.assert_corrected()
 
+    @tag("exhaustive")
     def test_admin_replaces_only_while_the_job_has_failed(self):
         self.client.force_login(staff("view_job", "send_message"))
         url = reverse("admin:nobroker_job_send", args=[self.failed().pk])
@@ -96,6 +99,7 @@ class ReplaceTests(MessageTestCase):
         self.assert_corrected()
 
 
+@tag("exhaustive")
 class CorrectionTests(MessageTestCase):
     def handler(self, job):
         address = job.step("normalize", str.lower, job.payload)

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from django.db import IntegrityError, transaction
 from django.db.models import Count, F
-from django.test import TestCase, override_settings, skipUnlessDBFeature
+from django.test import TestCase, override_settings, skipUnlessDBFeature, tag
 from django.utils import timezone
 
 from django_nobroker import Queue, Retry, policy
@@ -35,6 +35,7 @@ class EachTestCase(Quiet, Tables, TestCase):
         return job
 
 
+@tag("exhaustive")
 class KeyTests(EachTestCase):
     def test_loop_resumes_by_integer_key(self):
         job = self.run_job(looping(Row.objects.all()), max_attempts=1)
@@ -89,6 +90,7 @@ class RelationTests(EachTestCase):
         self.run_job(looping(queryset, rows.append))
         return rows
 
+    @tag("exhaustive")
     def test_inherited_key_works_in_both_directions(self):
         rows = [ChildRow.objects.create(id=number, count=-number) for number in range(11, 18)]
         self.assertEqual(self.seen(ChildRow.objects.all()), rows)
@@ -128,6 +130,7 @@ class RelationTests(EachTestCase):
         self.assertEqual(len(self.seen(Row.objects.all())), 10)
 
 
+@tag("exhaustive")
 class ChangingRowsTests(EachTestCase):
     def test_rows_leave_the_filter(self):
         self.run_job(looping(Row.objects.filter(count=0)))
@@ -152,6 +155,7 @@ class ChangingRowsTests(EachTestCase):
         self.assertEqual(job.progress, 1)
 
 
+@tag("exhaustive")
 class LeavingTests(EachTestCase):
     def test_break_commits_and_finishes_the_loop(self):
         def handler(job):
@@ -235,6 +239,7 @@ class MisuseTests(EachTestCase):
         self.assertIn(str(job), job.last_error)
         self.assertEqual((counts(), Step.objects.count()), ([0] * 10, 0))
 
+    @tag("exhaustive")
     def test_unsupported_querysets_are_refused(self):
         rows = Row.objects.order_by()
         for queryset, message in [

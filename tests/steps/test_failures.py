@@ -9,7 +9,7 @@ from contextlib import suppress
 from unittest import mock, skipUnless
 
 from django.db import connection, transaction
-from django.test import TransactionTestCase, skipUnlessDBFeature
+from django.test import TransactionTestCase, skipUnlessDBFeature, tag
 
 from django_nobroker import Batch, Job, Limit, Queue, Retry, policy, send
 from django_nobroker.models import Attempt, Step
@@ -29,6 +29,7 @@ class WorkerTestCase(Quiet, Tables, TransactionTestCase):
         return job
 
 
+@tag("exhaustive", "locks")
 class SuspensionTests(WorkerTestCase):
     def test_sleep_in_a_task_group(self):
         async def handler(job):
@@ -67,6 +68,7 @@ class SuspensionTests(WorkerTestCase):
         self.assertEqual(calls, [])
 
 
+@tag("exhaustive", "locks")
 class AsyncTests(WorkerTestCase):
     def test_gathered_steps_are_all_saved(self):
         async def create(pk):
@@ -104,6 +106,7 @@ class AsyncTests(WorkerTestCase):
         self.assertEqual(counts(), [0] * 10)
 
 
+@tag("exhaustive", "locks")
 class IteratorTests(WorkerTestCase):
     def test_time_limit_stops_an_iterator_that_hangs(self):
         def items():
@@ -165,6 +168,7 @@ class TransactionTests(WorkerTestCase):
         self.assertEqual((counts(), Attempt.objects.count()), ([1] * 4 + [2] + [1] * 5, 0))
 
 
+@tag("exhaustive", "locks")
 class OwnCancellationTests(WorkerTestCase):
     def test_job_that_cancels_itself_in_its_transaction_dies_with_the_remedy(self):
         def in_loop(job):

@@ -4,7 +4,7 @@ import time
 from itertools import count
 from unittest import mock
 
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Limit, Queue, Rate, transitions
 from django_nobroker.transitions import settle
@@ -32,6 +32,7 @@ class GivingWayTests(Quiet, TransactionTestCase):
         self.loop = Queue("b").enqueue("loop", max_attempts=1, **gates)
         return Background(worker(self.handler, queues, burst=False))
 
+    @tag("exhaustive", "locks")
     def test_loop_resumes_after_each_urgent_job(self):
         for queues, name, priority in [
             (["b"], "b", 1),
@@ -82,6 +83,7 @@ class GivingWayTests(Quiet, TransactionTestCase):
         self.assertEqual(self.runs, ["loop"])
 
 
+@tag("exhaustive")
 class RateTests(TestCase):
     def test_slot_of_a_suspended_loop_goes_to_no_other_job(self):
         rate = Rate(1, per=86400)

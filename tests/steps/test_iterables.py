@@ -37,6 +37,7 @@ class IterableTests(Quiet, Tables, TestCase):
 
         return handler
 
+    @tag("exhaustive")
     def test_every_item_is_processed_once(self):
         sources = [
             lambda: range(1, 11),
@@ -118,6 +119,7 @@ class IterableTests(Quiet, Tables, TestCase):
     def test_items_without_a_key_are_only_counted(self):
         self.assertEqual(self.resume(*([object() for _ in "abc"] for _ in "12")).state, "done")
 
+    @tag("exhaustive")
     def test_cursor_that_an_earlier_release_has_moved_is_resumed(self):
         paths = [Path(name) for name in "abc"]
         for checksum in (None, "1:123"):
@@ -156,6 +158,7 @@ class IterableTests(Quiet, Tables, TestCase):
             self.assertEqual(fresh(job).progress, progress)
             self.assertIn(text, nobroker("show", job.pk))
 
+    @tag("exhaustive")
     def test_async_iterable_resumes_and_requires_async_with(self):
         async def items():
             for pk in range(1, 11):

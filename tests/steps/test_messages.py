@@ -67,6 +67,7 @@ def nested_step(context):
         context.job.step("a", int)
 
 
+@tag("exhaustive")
 class ReceiveTests(MessageTestCase):
     def test_waiting_job_is_not_held_and_uses_no_attempt(self):
         job = self.waiting(max_attempts=1)
@@ -184,6 +185,7 @@ class ReceiveTests(MessageTestCase):
         self.assertEqual(User.objects.get(pk=user.pk).username, "ann")
 
 
+@tag("exhaustive")
 class TimeoutTests(MessageTestCase):
     timeout = WEEK
 
@@ -252,6 +254,7 @@ class TimeoutTests(MessageTestCase):
         self.assertEqual((stats.leased, stats.succeeded, self.received), (4, 1, [0, 1, 2]))
 
 
+@tag("exhaustive")
 class SendTests(MessageTestCase):
     def test_send_accepts_a_job_an_id_or_a_queryset(self):
         jobs = [self.waiting() for _ in range(5)]
@@ -433,6 +436,7 @@ class TerminalTests(MessageTestCase):
         self.assertEqual((row["id"], row["awaits"]), (job.pk, "approval"))
 
 
+@tag("exhaustive")
 class AdminTests(MessageTestCase):
     def setUp(self):
         super().setUp()
@@ -482,6 +486,7 @@ class AdminTests(MessageTestCase):
         self.assertEqual(self.client.post(self.url, {"name": "approval"}).status_code, 403)
 
 
+@tag("exhaustive")
 class UndeliveredTests(MessageTestCase):
     """The sender has died right after its commit."""
 

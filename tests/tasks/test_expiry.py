@@ -4,7 +4,7 @@ import math
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, QueueError, Snooze, policy, transitions
 from django_nobroker.clock import Ahead
@@ -118,6 +118,7 @@ class ExpiryTests(TestCase):
         self.assertEqual(remind.enqueue().status, "SUCCESSFUL")
         self.assertIs(remind.using(expires=PAST).enqueue().errors[0].exception_class, JobExpired)
 
+    @tag("exhaustive")
     def test_handler_policy_sets_the_expiry(self):
         for expires in (60, PAST):
             handler = policy(expires=expires)(lambda job: None)

@@ -75,6 +75,7 @@ REFUSED = (
 )  # fmt: skip
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class TypeTests(Quiet, TestCase):
     def immediate(self, *args, **kwargs):
@@ -106,6 +107,7 @@ class TypeTests(Quiet, TestCase):
         self.assertFalse(Job.objects.exists())
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class SizeTests(Quiet, TransactionTestCase):
     @tag("exhaustive")
@@ -138,6 +140,7 @@ class SizeTests(Quiet, TransactionTestCase):
         self.assertLess(len(result.errors[0].traceback), 100_000)
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ErrorTests(Quiet, TestCase):
     def test_exception_with_unstorable_text_is_recorded(self):
@@ -176,6 +179,7 @@ class RemovedTests(Quiet, TestCase):
         "x",
     )
 
+    @tag("exhaustive")
     def test_status_arguments_and_value_are_readable(self):
         for path in self.PATHS:
             with self.subTest(path):

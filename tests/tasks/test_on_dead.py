@@ -4,7 +4,7 @@ import sys
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.utils import translation
 
 from django_nobroker import Job, LeaseLost, Queue, QueueError, Reject, Retry, policy, transitions
@@ -84,6 +84,7 @@ class OnDeadTests(JobAssertions, TestCase):
                 run_due("default", fail)
                 self.assertEnqueued("failures", {"id": job.id}, count=1)
 
+    @tag("exhaustive")
     @override_settings(NOBROKER={"UNKNOWN_GRACE": 0})
     def test_hook_runs_for_a_task_that_cannot_be_called(self):
         for change in ({"task": "gone.task"}, {"task": "os.getcwd"}, {"payload_text": "1"}):

@@ -48,6 +48,7 @@ def jobs(*columns):
     return list(Job.objects.order_by("pk").values_list(*columns))
 
 
+@tag("exhaustive")
 class DeployTests(Quiet, TestCase):
     def test_job_waiting_in_the_old_queue_is_replaced(self):
         next_slot(deploy(sync={**SYNC, "queue": "snyc"}))

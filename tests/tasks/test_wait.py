@@ -5,7 +5,7 @@ from unittest import mock
 
 from asgiref.sync import async_to_sync
 from django.db import transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import JobNotFound, Queue, QueueError, async_wait, wait
 from django_nobroker.models import WorkerProcess
@@ -16,6 +16,7 @@ from tests.task_samples import add, fail_twice
 BOTH = (wait, async_to_sync(async_wait))
 
 
+@tag("exhaustive")
 class WorkerTests(TransactionTestCase):
     def test_wait_returns_the_finished_job_or_result(self):
         with Background(worker(lambda job: None, burst=False)):

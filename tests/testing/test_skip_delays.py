@@ -11,6 +11,7 @@ from django_nobroker.testing import run_due
 from tests.support.work import Quiet, states
 
 
+@tag("exhaustive")
 class SkipDelaysTests(Quiet, TestCase):
     def test_jobs_run_in_the_order_of_their_due_times(self):
         def handler(job):

@@ -4,7 +4,7 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group, User
 from django.db import connection, transaction
 from django.db.utils import IntegrityError
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, Worker
 from django_nobroker.exceptions import LeaseInTransaction
@@ -125,6 +125,7 @@ class Uses(Quiet):
         self.assertEqual(User.objects.count(), 1)
 
 
+@tag("exhaustive")
 class InTestCase(Uses, TestCase):
     def test_nothing_waits_for_on_commit(self):
         with self.captureOnCommitCallbacks() as callbacks:
@@ -133,6 +134,7 @@ class InTestCase(Uses, TestCase):
         self.assertEqual(callbacks, [])
 
 
+@tag("exhaustive")
 class InTransactionTestCase(Uses, TransactionTestCase):
     pass
 
@@ -150,6 +152,7 @@ class SetUpOnceTests(TestCase):
         self.assertEqual(states(self.job), ["ready"])
 
 
+@tag("exhaustive")
 class AfterFlushTests(Uses, TransactionTestCase):
     """Every table has been emptied by the test before, the version of the tables with them."""
 

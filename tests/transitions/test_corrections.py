@@ -1,6 +1,6 @@
 """Correcting a payload overwrites no other change, and leaves no old secrets behind."""
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Queue, SerializationError, transitions
 from django_nobroker.models import Attempt, Job
@@ -83,6 +83,7 @@ class SecretTests(TestCase):
         transitions.correct(JOBS.get(), "{}")
         self.assertEqual([text.strip() for text in self.left()], ["ValueError: ●●●●●●"] * 3)
 
+    @tag("exhaustive", "locks")
     def test_secret_with_unstorable_characters_is_still_removed(self):
         for secret in ("canary\0", "canary\ud800", "%_\\" * 30_000):
             with self.subTest(secret=secret[:7]):

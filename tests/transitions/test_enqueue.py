@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta, timezone
 
 from django.contrib.auth.models import AnonymousUser, User
 from django.db import transaction
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.utils.functional import SimpleLazyObject
 from django.utils.timezone import now
 
@@ -168,6 +168,7 @@ class TransactionTests(TestCase):
 
 
 class ManyTests(TestCase):
+    @tag("exhaustive", "locks")
     def test_ids_are_real_and_in_the_order_of_the_input(self):
         jobs = Queue().enqueue_many([{"n": number} for number in range(1500)])
         self.assertEqual([job.payload["n"] for job in jobs], list(range(1500)))

@@ -12,7 +12,7 @@ queue = Queue("absurd")
 
 
 class ManyTests(TestCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_ids_are_real_and_in_the_order_of_the_input(self):
         for number in (1, 5, 250, 1_001, 2_500):
             jobs = queue.enqueue_many([[number, index] for index in range(number)], priority=3)

@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 from unittest import skipIf
 
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, QueueError, sql, transitions
 from django_nobroker.clock import Ahead
@@ -164,6 +164,7 @@ class KindsTests(TestCase):
         self.assertEqual(self.lease(payloads=True, tasks=True), ["payload", "task"])
 
 
+@tag("exhaustive", "locks")
 class LargePayloadTests(TestCase):
     """Payloads of over 32 KB can be deferred."""
 

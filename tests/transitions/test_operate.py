@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 from django.utils.timezone import now
 
 from django_nobroker import JobNotFound, Queue, QueueError, SerializationError, sql, transitions
@@ -77,6 +77,7 @@ class RequeueTests(TestCase):
         job = Queue().enqueue({})
         self.assertEqual(Queue().requeue_dead(id=job.id), 0)
 
+    @tag("exhaustive", "locks")
     def test_spread_distributes_due_times(self):
         for _ in range(30):
             dead()

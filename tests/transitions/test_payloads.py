@@ -1,6 +1,6 @@
 """Payloads come back from the database as they went in."""
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from hypothesis import HealthCheck, given, settings
 from hypothesis.extra.django import TestCase as HypothesisTestCase
 
@@ -9,6 +9,7 @@ from django_nobroker.models import Job
 from tests.support.strategies import JSON, TEXT, is_paired
 
 
+@tag("exhaustive", "locks")
 class ComesBackEqualTests(HypothesisTestCase):
     """Through the database and the lease, as a handler sees it."""
 

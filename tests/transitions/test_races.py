@@ -6,7 +6,7 @@ The second waits or passes by; once the first has ended, it does what it may do 
 from contextlib import suppress
 
 from django.db import connection, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, transitions
 from django_nobroker.conf import QueueOptions
@@ -92,6 +92,7 @@ class MeetingTests(TransactionTestCase):
         found = Job.objects.filter(pk=job.pk).first()
         return found and found.state
 
+    @tag("exhaustive", "locks")
     def test_second_transition_sees_the_outcome_of_the_first(self):
         for first, second, committed, rolled_back in MEETINGS:
             with self.subTest(first=first.__name__, second=second.__name__):

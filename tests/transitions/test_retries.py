@@ -125,7 +125,7 @@ class LastAttemptTests(TestCase):
 
 
 class OutageTests(Quiet, TestCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_default_policy_outlasts_a_half_hour_outage(self):
         mails = Queue().enqueue_many(range(10))
         # Seconds that each mail has waited since the server went away.
@@ -147,6 +147,7 @@ class OutageTests(Quiet, TestCase):
 
 
 class ManyDeadTests(TestCase):
+    @tag("exhaustive", "locks")
     def test_requeue_takes_only_dead_jobs_and_counts_them(self):
         jobs = queue.enqueue_many(range(1_203), max_attempts=1)
         leased = queue.lease(1_202)
@@ -160,6 +161,7 @@ class ManyDeadTests(TestCase):
         self.assertEqual(set(queue.jobs.values_list("attempts", flat=True)), {0, 1})
         self.assertEqual(Attempt.objects.count(), 1_200)
 
+    @tag("exhaustive", "locks")
     def test_spread_distributes_requeued_jobs(self):
         queue.enqueue_many(range(50), max_attempts=1)
         for job in queue.lease(50):

@@ -4,7 +4,7 @@ from datetime import timedelta
 from decimal import Decimal
 
 from django.db import connection
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, transitions
@@ -197,6 +197,7 @@ class LateTests(Settled):
         self.assertTrue(self.ack_late(held, forget=True))
         self.assertFalse(Job.objects.exists() or Attempt.objects.exists())
 
+    @tag("exhaustive", "locks")
     def test_late_ack_is_refused_after_any_other_change(self):
         def again(held):
             bring_forward(held)

@@ -5,7 +5,7 @@ from datetime import timedelta
 from unittest import mock
 
 from django.db import Error, IntegrityError, OperationalError, connection
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import BackoffPolicy, Queue, conf, transitions
 from django_nobroker.clock import Ahead
@@ -112,6 +112,7 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(Queue("a").stats().leased, 1)
         self.assertEqual(reap(queues=[]), 0)
 
+    @tag("exhaustive", "locks")
     def test_reap_works_in_batches(self):
         expire(*leased(sweep.REAP_CHUNK + 5))
         self.assertEqual(reap(), sweep.REAP_CHUNK)

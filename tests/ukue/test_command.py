@@ -12,7 +12,7 @@ from pathlib import Path
 from unittest import mock
 
 from django.core.management import CommandError, call_command
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, transitions
 from django_nobroker.models import Format
@@ -64,6 +64,7 @@ class FileMixin:
         return out.getvalue()
 
 
+@tag("exhaustive")
 class ImportTests(FileMixin, TestCase):
     def test_import_keeps_the_job_fields(self):
         self.add(payload='{"to": "Zoë"}', priority=7, attempts=2, max_attempts=4, run_at=1500)

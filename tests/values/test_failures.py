@@ -2,7 +2,7 @@
 
 import sys
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -69,6 +69,7 @@ class FailureTests(SimpleTestCase):
         self.assertFits(failure)
         self.assertEqual(failure.message, "ValueError: a\\x00b\\ud800c\U0001f600")
 
+    @tag("exhaustive")
     def test_fifty_megabytes_are_cut_with_a_mark(self):
         failure = Failure.of(raised(ValueError("x" * 50_000_000 + "the end")))
         self.assertFits(failure)

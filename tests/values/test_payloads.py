@@ -166,6 +166,7 @@ class RefusalTests(SimpleTestCase):
         value.append(value)
         self.assertRefused(value)
 
+    @tag("exhaustive")
     def test_nesting_over_the_limit_is_refused(self):
         self.assertEqual(payloads.decode(payloads.encode(nested(500))), nested(500))
         self.assertRefused(nested(501), "500")
@@ -175,6 +176,7 @@ class RefusalTests(SimpleTestCase):
         value = ["[" * 600 + '"\\' + "{" * 600]
         self.assertEqual(payloads.decode(payloads.encode(value)), value)
 
+    @tag("exhaustive")
     def test_payload_over_the_size_limit_is_refused(self):
         longest = "x" * (payloads.MAX_BYTES - 2)
         self.assertEqual(len(payloads.encode(longest)), payloads.MAX_BYTES)

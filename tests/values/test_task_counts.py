@@ -2,7 +2,7 @@
 
 from math import ceil
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +10,7 @@ from django_nobroker.values.task_counts import TaskCounts
 
 
 class TaskCountsTests(SimpleTestCase):
+    @tag("exhaustive")
     @given(st.lists(st.lists(st.floats(1e-5, 1e6), min_size=1), min_size=1, max_size=4))
     def test_percentiles_of_stored_and_summed_counts_are_within_13_percent(self, batches):
         total = TaskCounts()

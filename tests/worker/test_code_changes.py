@@ -82,6 +82,7 @@ class RenameTests(ReleaseMixin, TestCase):
         self.assertEqual(work(queues=None).succeeded, 10)
         self.assert_all_done()
 
+    @tag("exhaustive")
     def test_renamed_task_without_an_alias_dies_and_can_be_retried(self):
         self.deploy(self.NEW)
         work(queues=None)
@@ -99,6 +100,7 @@ class RenameTests(ReleaseMixin, TestCase):
         self.assertEqual(work(queues=None).succeeded, 10)
         self.assert_all_done()
 
+    @tag("exhaustive")
     def test_alias_added_while_jobs_wait_lets_them_run(self):
         self.deploy(self.NEW)
         work(queues=None)
@@ -109,7 +111,7 @@ class RenameTests(ReleaseMixin, TestCase):
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
-@tag("any-database")
+@tag("exhaustive", "any-database")
 class RunningWorkerTests(ReleaseMixin, TransactionTestCase):
     """The files change under a worker that is not started again."""
 

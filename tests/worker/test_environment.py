@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from unittest import mock
 
 from django.db import connections
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue
 from django_nobroker.clock import Ahead
@@ -22,6 +22,7 @@ def nothing(job):
     pass
 
 
+@tag("exhaustive")
 class CopyTests(Quiet, TestCase):
     def setUp(self):
         super().setUp()

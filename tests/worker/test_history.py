@@ -3,7 +3,7 @@
 from unittest import mock, skipUnless
 
 from django.db import connection
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Ahead
@@ -47,6 +47,7 @@ class HistoryTests(TestCase):
             connection.connection.set_progress_handler(None, 0)
         return len(calls)
 
+    @tag("exhaustive")
     @skipUnless(connection.vendor == "sqlite", "counts SQLite's instructions")
     @mock.patch.object(housekeeping, "MANY_STEPS", 100)
     def test_cost_does_not_grow_with_the_history(self):

@@ -9,7 +9,7 @@ import sys
 import time
 from unittest import mock, skipUnless
 
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 from django.utils import timezone, translation
 
 from django_nobroker import Queue, policy
@@ -35,6 +35,7 @@ async def found_and_changed_async(job):
 SEEN = []
 
 
+@tag("exhaustive")
 class ContextTests(Quiet, TransactionTestCase):
     def test_language_time_zone_and_context_variables_are_reset(self):
         atomic = policy(atomic=True)
@@ -51,6 +52,7 @@ class ContextTests(Quiet, TransactionTestCase):
                 self.assertEqual(SEEN, [("en-us", "America/Chicago", None)] * 3)
 
 
+@tag("exhaustive")
 class ProcessTests(TransactionTestCase):
     def test_logging_is_restored_after_a_handler_disables_it(self):
         def handler(job):

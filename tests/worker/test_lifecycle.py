@@ -7,7 +7,7 @@ from signal import signal as set_handler
 from unittest import mock
 
 from django.db import connections, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, Worker
 from django_nobroker.clock import monotonic
@@ -26,6 +26,7 @@ class LifecycleTests(TransactionTestCase):
         signal.connect(receiver, weak=False)
         self.addCleanup(signal.disconnect, receiver)
 
+    @tag("exhaustive")
     def test_signals_surround_each_run(self):
         def receive(signal, sender, worker, **kwargs):
             seen.append((signal, sender, worker, *states(job)))
@@ -83,6 +84,7 @@ class LifecycleTests(TransactionTestCase):
         self.assert_stops_gracefully(lambda usual: own)
         self.assertEqual(own.call_count, 2)
 
+    @tag("exhaustive")
     def test_sigterm_handler_that_exits_or_fails_lets_the_job_finish(self):
         self.assert_stops_gracefully(lambda usual: mock.Mock(side_effect=SystemExit))
         with self.assertLogs("django_nobroker", "ERROR"):

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.db import DataError
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.clock import Ahead, Now
@@ -45,6 +45,7 @@ class MaintenanceTaskTests(MaintenanceCase):
         self.assertEqual(WorkerProcess.objects.get(pk="bench").running, 1)
 
 
+@tag("exhaustive")
 class QuietTests(MaintenanceCase):
     """An idle worker asks the database no more often than its poll interval says."""
 
@@ -129,6 +130,7 @@ class SignOffTests(MaintenanceCase):
         self.assertEqual(sum(Minute.objects.values_list("done", flat=True)), 3)
 
 
+@tag("exhaustive")
 class ShowTests(MaintenanceCase):
     def test_worker_row_is_written_and_removed_at_shutdown(self):
         bench, (first, _) = self.claimed(2)

@@ -142,8 +142,9 @@ class ScheduleTests(Quiet, TestCase):
         self.assertEqual(Schedule.objects.get().name, "new")
 
 
+@tag("exhaustive", "locks")
 class TogetherTests(Quiet, TransactionTestCase):
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_ten_workers_starting_together_enqueue_each_slot_once(self):
         names = [f"s{number}" for number in range(5)]
         with setting(**{name: {**SYNC, "overlap": True} for name in names}):

@@ -24,6 +24,7 @@ from tests.support.work import DEADLINE, eventually, fresh, run, states, work, w
 from tests.worker.limits import LimitCase, claim_of
 
 
+@tag("exhaustive")
 class WorkerTests(LimitCase):
     def assert_stops(self, block):
         seen = []

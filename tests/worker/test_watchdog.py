@@ -64,6 +64,7 @@ class WatchdogTests(Quiet, TransactionTestCase):
         eventually(lambda: len(stalled()) == but)
         return [str(watch.check(LIMIT + 1)) for watch in stalled()]
 
+    @tag("exhaustive")
     def test_watchdog_names_each_hung_component(self):
         listener = FileListener if connection.vendor == "sqlite" else Listener
         parts = {

@@ -5,7 +5,7 @@ import threading
 from unittest import mock
 
 from django.db import connections, transaction
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, Retry, Worker
 from django_nobroker.exceptions import LeaseInTransaction
@@ -51,6 +51,7 @@ class RunTests(Quiet, TransactionTestCase):
         OwnWorker("default", nothing, max_jobs=1)._run()
         self.assertEqual((started, states(job)), (["web-1"], ["done"]))
 
+    @tag("exhaustive")
     def test_each_of_many_jobs_runs_once(self):
         for concurrency in (1, 4):
             with self.subTest(concurrency=concurrency):
@@ -112,6 +113,7 @@ class RunTests(Quiet, TransactionTestCase):
         self.assertEqual((stats.succeeded, len(done)), (101, 100))
         self.assertEqual(states(slow), ["done"])
 
+    @tag("exhaustive")
     def test_jobs_prefetched_behind_a_slow_job_are_released_once(self):
         turns = []
 
@@ -178,6 +180,7 @@ class RunTests(Quiet, TransactionTestCase):
         self.assertFalse(WorkerProcess.objects.exists())
 
 
+@tag("exhaustive")
 class EndTests(Quiet, TransactionTestCase):
     def test_worker_stops_after_max_jobs(self):
         jobs = Queue().enqueue_many(range(40))

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.db import OperationalError
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, sql, tasks, transitions
 from django_nobroker.models import Job
@@ -71,6 +71,7 @@ class RoomTests(Quiet, TestCase):
         bench.finish(*bench.claimer.claim(), seconds=1.0)
         self.assertEqual(len(bench.claimer.claim()), 1)
 
+    @tag("exhaustive")
     def test_nothing_is_prefetched_behind_a_long_job(self):
         self.fill(2500)
         bench = Bench(concurrency=2)

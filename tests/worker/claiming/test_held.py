@@ -110,7 +110,7 @@ class UrgencyTests(HeldCase):
         self.assertEqual(self.next_jobs(arrive), ["report"])
 
 
-@tag("writes")
+@tag("exhaustive", "locks", "writes")
 @mock.patch.object(holding, "CHUNK", 2)
 @mock.patch.multiple(look_ahead, WINDOW=5, WINDOWS=3)
 class BacklogTests(HeldCase):

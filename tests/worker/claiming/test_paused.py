@@ -3,7 +3,7 @@
 import math
 import time
 
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, transitions
 from tests.support.work import Background, Quiet, eventually, worker
@@ -38,6 +38,7 @@ class ClaimTests(Quiet, TestCase):
         self.assertEqual(len(bench.claimer.claim()), 1)
 
 
+@tag("exhaustive", "locks")
 class BusyTests(Quiet, TransactionTestCase):
     def test_busy_worker_obeys_pause_and_resume(self):
         queue = Queue()

@@ -6,7 +6,7 @@ from itertools import product
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature
+from django.test import TestCase, TransactionTestCase, skipUnlessDBFeature, tag
 
 from django_nobroker import Queue, tasks, transitions
 from django_nobroker.models import Job
@@ -62,6 +62,7 @@ class LimitsTests(Quiet, TestCase):
         bench.stop_conditions.check(busy=False)
         self.assertFalse(bench.context.is_stopping)
 
+    @tag("exhaustive")
     def test_resident_memory_reflects_allocations(self):
         before = resident_bytes()
         # Mapped anew: what is allocated may take up memory that was freed and never given back.

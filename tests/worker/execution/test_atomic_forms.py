@@ -5,7 +5,7 @@ from unittest import skipIf, skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import LeaseLost, Queue, policy, transitions
 from django_nobroker.models import Job
@@ -151,6 +151,7 @@ class ManualTests(Quiet, TransactionTestCase):
         self.assertEqual((states(job), groups()), (["done"], {"a"}))
 
 
+@tag("exhaustive", "locks")
 @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
 class TaskTests(Quiet, TransactionTestCase):
     # Nothing that failed comes back while the worker still runs.

@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, Retry, Snooze
 from django_nobroker.values.failures import MAX_MESSAGE, MAX_TRACEBACK
@@ -163,6 +163,7 @@ class Endings(Quiet):
 
     handler = staticmethod(run)
 
+    @tag("exhaustive")
     def test_any_exception_fails_only_its_own_attempt(self):
         bad, good = {}, []
         for name in ENDS:
@@ -232,13 +233,16 @@ class InlineEndingTests(Endings, TestCase):
     pass
 
 
+@tag("exhaustive")
 class InlineAsyncEndingTests(Endings, TestCase):
     handler = staticmethod(run_async)
 
 
+@tag("exhaustive")
 class ThreadedEndingTests(Endings, TransactionTestCase):
     pass
 
 
+@tag("exhaustive")
 class ThreadedAsyncEndingTests(Endings, TransactionTestCase):
     handler = staticmethod(run_async)

@@ -1,6 +1,6 @@
 """What handlers return instead of having run."""
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Queue, task
 from tests.support.work import Quiet, fresh, states, work
@@ -35,6 +35,7 @@ class TaskTests(Quiet, TestCase):
         self.assertNotIn("didn't run", self.error_of(returns_generator))
 
 
+@tag("exhaustive")
 class ReturnTests(Quiet, TestCase):
     def test_return_value_of_a_handler_is_ignored(self):
         for value in (None, 5, object(), lambda: None, ValueError("returned"), {1: {2}}):

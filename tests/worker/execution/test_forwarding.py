@@ -6,7 +6,7 @@ from unittest import mock, skipUnless
 
 from django.core.checks import run_checks
 from django.core.management import CommandError, call_command
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.utils import timezone
 
 from django_nobroker import Batch, Limit, Queue, QueueError, policy, send
@@ -336,6 +336,7 @@ class ForwardingTests(Quiet, TestCase):
             self.assertRegex(text, pattern)
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedTests(Quiet, TransactionTestCase):
     @to(SHELF)

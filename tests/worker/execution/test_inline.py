@@ -125,7 +125,7 @@ class InlineTests(Quiet, TestCase):
         self.assertTrue(connection.in_atomic_block)
 
 
-@tag("any-database")
+@tag("exhaustive", "any-database")
 class MemoryTests(Quiet, TestCase):
     def test_worker_runs_on_an_in_memory_database(self):
         said = [line for line in finish(spawn("-c", MEMORY)).splitlines() if line[0].isdigit()]

@@ -75,6 +75,7 @@ class TransactionTests(ProgressCase):
         self.finish(handler, "cancelled")
         self.assertEqual((raised, Group.objects.count()), ([LeaseLost], 0))
 
+    @tag("exhaustive", "locks")
     def test_last_report_is_saved_with_each_outcome(self):
         def report(job):
             with transaction.atomic():

@@ -142,6 +142,7 @@ class ThreadTests(ProgressCase):
 
         self.assertEqual(self.finish(handler).progress_note, "lost")
 
+    @tag("exhaustive", "locks")
     @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 3})
     def test_handler_without_a_connection_learns_of_its_cancellation(self):
         raised = []
@@ -187,7 +188,7 @@ class BurstTests(ProgressCase):
     """A library's thread reports twice between two checks, and the handler goes on."""
 
     @waits_for_worker
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test_only_the_first_report_is_written_before_a_renewal(self):
         def handler(job):
             elsewhere(report_twice, job)
@@ -197,6 +198,7 @@ class BurstTests(ProgressCase):
 
         self.assertEqual(self.finish(handler).progress_note, "second")
 
+    @tag("exhaustive", "locks")
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3})
     def test_last_report_shows_while_the_job_runs(self):
         def handler(job):

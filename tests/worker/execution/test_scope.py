@@ -140,6 +140,7 @@ class ThreadTests(ThreadCase):
         self.assertEqual(Group.objects.count(), 1)
 
 
+@tag("exhaustive")
 class CoroutineTests(ThreadCase):
     @skipIf(IS_PLAIN, WHY)
     def test_queries_are_cancelled_on_the_jobs_thread_and_in_the_executor(self):
@@ -229,7 +230,7 @@ class CoroutineTests(ThreadCase):
             self.assert_times_out(handler, replaced=True)
 
 
-@tag("any-database")
+@tag("exhaustive", "any-database")
 class LeftoverTests(ThreadCase):
     def test_job_that_stops_at_a_safe_point_keeps_its_process(self):
         free = self.event()
@@ -289,7 +290,7 @@ class LeftoverTests(ThreadCase):
         self.assertIsNone(other.poll())
 
 
-@tag("any-database")
+@tag("exhaustive", "any-database")
 @override_settings(NOBROKER={"QUEUES": {"limited": {"TIMEOUT": LIMIT, "MAX_ATTEMPTS": 1}}})
 @short_grace
 class DrainTests(ThreadCase):

@@ -3,7 +3,7 @@
 from unittest import mock, skipUnless
 
 from django.db import OperationalError
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
@@ -102,6 +102,7 @@ class InlineTests(RunMixin, TestCase):
     pass
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "needs a tasks framework")
 class ThreadedTests(RunMixin, TransactionTestCase):
     pass

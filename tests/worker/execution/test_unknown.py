@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from unittest import mock, skipUnless
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.utils import timezone
 
 from django_nobroker import Queue, tasks
@@ -22,6 +22,7 @@ if SUPPORTED:
     from tests import task_samples as samples
 
 
+@tag("exhaustive")
 @skipUnless(SUPPORTED, "django.tasks came with Django 6.0")
 class UnknownTests(Quiet, TestCase):
     """A task that this release does not have, or does not have so."""
