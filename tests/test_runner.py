@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 from subprocess import TimeoutExpired
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
 from django.test import SimpleTestCase, TestCase, tag
 
@@ -107,3 +107,17 @@ class SelectionTests(SimpleTestCase):
         ):
             test = type("Sample", (base,), {"tags": tags})()
             self.assertEqual(runner.is_selected(test), expected, tags)
+
+    def test_servers_repeat_an_exhaustive_test_only_if_it_has_their_tag_itself(self):
+        regular = Runner(job_tags=["locks"], exclude_tags=["full-only"])
+        full = Runner(job_tags=["locks"])
+        for tags, expected in (
+            (set(), True),
+            ({"exhaustive"}, False),
+            ({"exhaustive", "locks"}, True),
+            ({"exhaustive", "pages"}, True),
+        ):
+            test = type("Sample", (TestCase,), {"tags": tags, "__module__": __name__})()
+            with mock.patch(f"{__name__}.TAGS", ["locks"], create=True):
+                self.assertEqual(regular.is_selected(test), expected, tags)
+                self.assertTrue(full.is_selected(test), tags)
