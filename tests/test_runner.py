@@ -1,11 +1,16 @@
 """The suite's own runner."""
 
+import os
+import signal
+import sys
 import tempfile
 from pathlib import Path
+from subprocess import TimeoutExpired
+from unittest import mock, skipUnless
 
 from django.test import SimpleTestCase, TestCase, tag
 
-from tests.support.processes import alone, spawn
+from tests.support.processes import alone, environment, spawn
 from tests.support.runner import Runner
 from tests.support.work import DEADLINE
 
@@ -23,6 +28,35 @@ class Hanging(unittest.TestCase):
 
 class AlsoHanging(Hanging):
     pass
+"""
+# One process of the pool fails while the other handles SIGTERM, as a worker does.
+FAILING = """
+import signal, threading, time, unittest
+from pathlib import Path
+from tests.support.runner import ThenAloneSuite
+
+STARTED = Path(__file__).with_name("started")
+
+class Busy(unittest.TestCase):
+    def test_1_handles_sigterm(self):
+        signalled = threading.Event()
+        signal.signal(signal.SIGTERM, lambda *args: signalled.set())
+        STARTED.touch()
+        while not signalled.is_set() and not ThenAloneSuite.is_stopping.value:
+            time.sleep(0.01)
+
+    def test_2_never_starts(self):
+        pass
+
+class Failing(unittest.TestCase):
+    def test_fails(self):
+        while not STARTED.exists():
+            time.sleep(0.01)
+        self.fail()
+
+class Later(unittest.TestCase):
+    def test_never_starts(self):
+        pass
 """
 
 
@@ -43,6 +77,25 @@ class TimeLimitTests(SimpleTestCase):
                 self.assertRegex(output, r'test_hanging.py", line \d+ in test_forever')
 
 
+@alone
+@tag("any-database")
+@skipUnless(sys.platform == "linux", "Only Linux runs tests in parallel.")
+class FailFastTests(SimpleTestCase):
+    def test_run_ends_although_another_process_handles_sigterm(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        Path(folder, "test_failing.py").write_text(FAILING)
+        options = ("--no-bootstrap", "--parallel=2", "--failfast")
+        env = environment() | {"NOBROKER_TEST_RECORDS": ""}
+        run = self.enterContext(spawn("runtests.py", *options, folder, env=env, process_group=0))
+        try:
+            output, _ = run.communicate(timeout=DEADLINE)
+        except TimeoutExpired:
+            os.killpg(run.pid, signal.SIGKILL)
+            raise
+        self.assertEqual(run.returncode, 1)
+        self.assertIn("1 passed, 1 failed, 0 skipped", output)
+
+
 class SelectionTests(SimpleTestCase):
     def test_servers_skip_only_tests_that_cannot_depend_on_them(self):
         runner = Runner(exclude_tags=["no-database"])
@@ -54,3 +107,17 @@ class SelectionTests(SimpleTestCase):
         ):
             test = type("Sample", (base,), {"tags": tags})()
             self.assertEqual(runner.is_selected(test), expected, tags)
+
+    def test_servers_repeat_an_exhaustive_test_only_if_it_has_their_tag_itself(self):
+        regular = Runner(job_tags=["locks"], exclude_tags=["full-only"])
+        full = Runner(job_tags=["locks"])
+        for tags, expected in (
+            (set(), True),
+            ({"exhaustive"}, False),
+            ({"exhaustive", "locks"}, True),
+            ({"exhaustive", "pages"}, True),
+        ):
+            test = type("Sample", (TestCase,), {"tags": tags, "__module__": __name__})()
+            with mock.patch(f"{__name__}.TAGS", ["locks"], create=True):
+                self.assertEqual(regular.is_selected(test), expected, tags)
+                self.assertTrue(full.is_selected(test), tags)

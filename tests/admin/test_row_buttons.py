@@ -27,6 +27,7 @@ class RowCase(PageTestCase):
         return [job.state for job in Job.objects.using(alias).order_by("pk")]
 
 
+@tag("exhaustive")
 class RowButtonTests(RowCase):
     def test_retry_needs_no_confirmation_and_is_logged(self):
         job, _ = dead(2)
@@ -151,6 +152,7 @@ class AccessTests(RowCase):
                 self.assertNotContains(self.client.get(url), f'value="{action}"')
         self.assertEqual(self.states(), ["dead"])
 
+    @tag("exhaustive")
     def test_viewer_has_no_button(self):
         self.log_in_with("view_job")
         self.assert_offers_only()
@@ -159,6 +161,7 @@ class AccessTests(RowCase):
         with mock.patch.object(DeadLetterAdmin, "has_discard_permission", return_value=False):
             self.assert_offers_only("retry")
 
+    @tag("exhaustive")
     def test_subclass_that_removes_an_action_has_no_button_for_it(self):
         with mock.patch.object(DeadLetterAdmin, "actions", [actions.discard]):
             self.assert_offers_only("discard")
@@ -202,6 +205,7 @@ class AccessTests(RowCase):
         self.assertEqual(self.states(), ["ready"])
 
 
+@tag("exhaustive")
 class SecondDatabaseTests(LedgerMixin, RowCase):
     URL = f"{LETTERS}@ledger/"
 
