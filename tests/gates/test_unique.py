@@ -3,7 +3,8 @@
 from itertools import product
 from unittest import mock
 
-from django.test import TestCase
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Limit, Queue, Rate, Unique, transitions, wait
 from django_nobroker.gates import Gates
@@ -157,6 +158,38 @@ class UniqueTests(GatesMixin, TestCase):
         self.queue.ack(running)
         self.finish("next")
         self.assertEqual(wait(duplicate, 0), first)
+
+
+@tag("locks")
+class RerunTests(GatesMixin, TransactionTestCase):
+    """No round has seen the child end, so it still has the key when it is rerun."""
+
+    def setUp(self):
+        super().setUp()
+        self.parent = self.queue.enqueue("parent", unique=Unique("key"))
+        self.child = self.queue.enqueue("child", unique=Unique("key"), after=self.parent)
+        self.finish("parent")
+        self.finish("child")
+
+    def test_dependant_leaves_the_key_to_its_parent(self):
+        self.assertEqual(rows(self.parent, self.child).rerun(), 2)
+        self.finish("parent")
+        self.finish("child")
+
+    def test_dependant_leaves_the_key_to_its_parent_after_a_transaction(self):
+        with transaction.atomic():
+            rows(self.child).rerun()
+            rows(self.parent).rerun()
+        self.finish("parent")
+        self.finish("child")
+
+    def test_dependant_of_a_done_parent_takes_the_key_again(self):
+        rows(self.child).rerun()
+        [running] = self.lease("child")
+        self.queue.enqueue("next", unique=Unique("key"))
+        self.lease()
+        self.queue.ack(running)
+        self.finish("next")
 
 
 class DebounceTests(GatesMixin, TestCase):

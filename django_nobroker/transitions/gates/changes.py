@@ -92,6 +92,11 @@ class Entry:
             return None
         return Ticket.State.PENDING if self.state in UNFINISHED else self.state
 
+    @property
+    def awaits_parents(self) -> bool:
+        """Whether it has yet to pass one of its dependencies."""
+        return any(wait.state != Ticket.State.PASSED for wait in self.of_kind(*Ticket.DEPENDENT))
+
     def of_kind(self, *kinds: str) -> list[Ticket]:
         """Return its tickets of these kinds."""
         return [ticket for ticket in self.tickets if ticket.kind in kinds]

@@ -190,6 +190,9 @@ class Tracker:
                 self.changes.touch_at(ticket, running_until, hold=True)
             if ticket.state != Ticket.State.PASSED:
                 self.changes.set_state(ticket, IDLE)
+        elif ticket.state == HOLDING and entry.awaits_parents:
+            # It was rerun before a round saw it end, and a parent may need the same key.
+            self.changes.set_state(ticket, IDLE)
         elif is_head:
             self._take(ticket)
 
