@@ -7,8 +7,8 @@ project.py      the settings, the tasks and the options of their jobs
 actions/        what can happen in a history
 ledger.py       what was asked for, and what has become of each job
 promises.py     what the manual says about that
-exemptions.py   the known faults that stay
+exemptions.py   the known faults that the manual admits
 history.py      plays actions, and checks the promises
-search.py       draws a history from a seed, and shrinks one that fails
+search.py       draws a history from a seed, counts findings, and shrinks a history that fails
 clock.py        the time of the package and of the database
 """

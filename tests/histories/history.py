@@ -29,12 +29,16 @@ class Breach(NamedTuple):
     # The name of the promise, or of an exception that no action expects.
     name: str
     details: str
-    is_exempt: bool = False
+    # The name of the known fault that explains it.
+    exemption: str | None = None
 
 
 class History:
-    def __init__(self, clock):
+    def __init__(self, clock, *, is_strict):
         self.clock = clock
+        # A strict history ends at the breach of a mild promise too. Another notes it, and goes on.
+        self.is_strict = is_strict
+        self.mild_findings = set()
         self.ledger = Ledger(clock, self._check)
         self.queues = {name: Queue(name) for name in QUEUES}
         # The last cancellation that can be undone.
@@ -45,7 +49,7 @@ class History:
 
     @property
     def has_failed(self):
-        return self.breach is not None and not self.breach.is_exempt
+        return self.breach is not None and not self.breach.exemption
 
     def run(self, calls, last_call):
         self.clock.reset()
@@ -81,9 +85,18 @@ class History:
             try:
                 promise(self.ledger, *subjects)
             except AssertionError as error:
+                if promise.is_mild and not self.is_strict:
+                    self.mild_findings.add(promise.__name__)
+                    continue
                 facts = "; ".join(map(str, (*subjects, *error.args)))
-                is_exempt = any(applies(self.ledger, *subjects) for applies in EXEMPTIONS[promise])
-                self.breach = Breach(promise.__name__, f"{facts}. See {promise.page}", is_exempt)
+                exemption = self._find_exemption(promise, subjects)
+                self.breach = Breach(promise.__name__, f"{facts}. See {promise.page}", exemption)
+
+    def _find_exemption(self, promise, subjects):
+        for exemption in EXEMPTIONS:
+            if promise in exemption.promises and exemption(self.ledger, *subjects):
+                return exemption.__name__
+        return None
 
 
 def _empty_tables():

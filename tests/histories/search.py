@@ -5,11 +5,13 @@ Each history leaves out most features, so that the others meet often.
 
 import inspect
 import random
+from collections import Counter, defaultdict
 
 from django.db import connection
 
 from .actions import ACTIONS, Call
 from .actions.site import OPTIONS
+from .exemptions import EXEMPTIONS
 from .history import History
 
 LENGTH = 40
@@ -58,10 +60,10 @@ class Dice(random.Random):
         return self.choice(self.ledger.find(*states) or self.ledger.find())
 
 
-def play_seed(clock, seed, forced=()):
+def play_seed(clock, seed, forced=(), *, is_strict=True):
     if unknown := sorted(set(forced).difference(FEATURES)):
         raise LookupError(f"Unknown features {unknown}. Choose from: {', '.join(FEATURES)}.")
-    history = History(clock)
+    history = History(clock, is_strict=is_strict)
     dice = Dice(seed, history.ledger, forced)
     return history.run(_draw_calls(history, dice), ACTIONS["finish"].draw(dice))
 
@@ -76,11 +78,12 @@ def _draw_calls(history, dice):
         yield action.draw(dice)
 
 
-def replay(clock, calls):
+def replay(clock, calls, *, is_strict=True):
     """Play these calls, and `finish` unless that is the last of them."""
+    history = History(clock, is_strict=is_strict)
     if calls and calls[-1].name == "finish":
-        return History(clock).run(calls[:-1], calls[-1])
-    return History(clock).run(calls, Call("finish", {}))
+        return history.run(calls[:-1], calls[-1])
+    return history.run(calls, Call("finish", {}))
 
 
 def report(history, seed, forced=()):
@@ -88,12 +91,40 @@ def report(history, seed, forced=()):
     variables = f"HISTORIES=1 HISTORIES_SEED={seed}"
     if forced:
         variables += f" HISTORIES_WITH={','.join(forced)}"
+    if history.is_strict:
+        variables += " HISTORIES_STRICT=1"
     command = f"python3 runtests.py --database {connection.vendor} tests.histories.test_search"
     calls = "".join(f"    {call}\n" for call in history.played)
     return (
         f"Seed {seed} fails with {history.breach.name}:\n{calls}{history.breach.details}\n"
         f"To play it again, run:\n    {variables} {command}"
     )
+
+
+class Tally:
+    """Counts the histories with each mild finding, and those that each exemption has ended."""
+
+    def __init__(self):
+        self.played = 0
+        self.mild_seeds = defaultdict(list)
+        self.exemptions = Counter({exemption.__name__: 0 for exemption in EXEMPTIONS})
+
+    def add(self, seed, history):
+        self.played += 1
+        for name in history.mild_findings:
+            self.mild_seeds[name].append(seed)
+        if history.breach and history.breach.exemption:
+            self.exemptions[history.breach.exemption] += 1
+
+    def __str__(self):
+        lines = [f"Histories played: {self.played}", "With a mild finding:"]
+        for name, seeds in sorted(self.mild_seeds.items()):
+            lines.append(f"{len(seeds):6} {name}, such as seed {seeds[0]}")
+        if not self.mild_seeds:
+            lines.append("  none")
+        lines.append("Ended by an exemption:")
+        lines += [f"{count:6} {name}" for name, count in self.exemptions.most_common()]
+        return "\n".join(lines)
 
 
 def shrink(history):
@@ -144,6 +175,6 @@ class _Shrinker:
             self._try(calls)
 
     def _try(self, calls):
-        history = replay(self.history.clock, calls)
+        history = replay(self.history.clock, calls, is_strict=self.history.is_strict)
         if history.has_failed and history.breach.name == self.history.breach.name:
             self.history = history

@@ -18,6 +18,7 @@ from tests.support.manual import public
 from .actions import ACTIONS
 from .actions.handlers import OUTCOMES
 from .actions.site import OPTIONS
+from .exemptions import EXEMPTIONS
 from .project import POLICIES, charge
 from .promises import PROMISES
 
@@ -89,8 +90,8 @@ class CoverageTests(SimpleTestCase):
         self.assertIn("Snooze", existing)
         self.assertEqual(existing - OUTCOMES.keys(), set())
 
-    def test_each_promise_cites_a_section_of_the_manual(self):
-        for promise in chain(*PROMISES.values()):
-            with self.subTest(promise.__name__):
-                name, _, anchor = promise.page.partition("#")
+    def test_each_promise_and_exemption_cites_a_section_of_the_manual(self):
+        for function in chain(*PROMISES.values(), EXEMPTIONS):
+            with self.subTest(function.__name__):
+                name, _, anchor = function.page.partition("#")
                 self.assertIn(anchor, {"", *page(name).anchors})

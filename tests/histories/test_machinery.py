@@ -12,9 +12,9 @@ from django_nobroker.clock import monotonic
 
 from .actions import Call
 from .base import HistoryTestCase
-from .clock import Clock
+from .clock import EPOCH, Clock
 from .project import DAY
-from .search import FEATURES, Dice, play_seed, replay, report, shrink
+from .search import FEATURES, Dice, Tally, play_seed, replay, report, shrink
 
 
 def starts(history):
@@ -100,7 +100,9 @@ class FailureTests(HistoryTestCase):
             "    lease()\n",
             text,
         )
-        self.assertIn("HISTORIES=1 HISTORIES_SEED=7 HISTORIES_WITH=pause python3", text)
+        self.assertIn(
+            "HISTORIES=1 HISTORIES_SEED=7 HISTORIES_WITH=pause HISTORIES_STRICT=1 python3", text
+        )
 
     def test_breach_inside_a_worker_fails_the_history(self):
         with mock.patch.object(Queue, "pause"):
@@ -112,3 +114,57 @@ class FailureTests(HistoryTestCase):
             history = replay(self.clock, self.calls)
         self.assertTrue(history.has_failed)
         self.assertEqual(history.breach.name, "ZeroDivisionError")
+
+
+class MildFindingTests(HistoryTestCase):
+    def play_with_wrong_delay(self, seconds, *calls, is_strict=False):
+        """Enqueue a job without the delay that the history asks for."""
+        calls = [Call("enqueue", {"name": "job1", "delay": seconds}), *calls]
+        with mock.patch.object(self.clock, "ahead", return_value=None):
+            return replay(self.clock, calls, is_strict=is_strict)
+
+    def test_mild_finding_fails_a_strict_history(self):
+        history = self.play_with_wrong_delay(20, is_strict=True)
+        self.assertTrue(history.has_failed)
+        self.assertEqual(history.breach.name, "waiting_job_is_due_at_the_time_asked_for")
+
+    def test_mild_finding_is_counted_once_for_each_history(self):
+        history = self.play_with_wrong_delay(20, Call("wait", {}), Call("lease", {}))
+        self.assertIsNone(history.breach)
+        tally = Tally()
+        tally.add(7, history)
+        tally.add(8, history)
+        self.assertIn(" 2 job_does_not_start_early, such as seed 7", str(tally))
+        self.assertIn(" 2 waiting_job_is_due_at_the_time_asked_for, such as seed 7", str(tally))
+
+    def test_history_goes_on_after_a_mild_finding(self):
+        calls = [Call("pause", {"key": "shop-a"}), Call("lease", {})]
+        with mock.patch.object(Queue, "pause"):
+            history = self.play_with_wrong_delay(20, *calls)
+        self.assertEqual(history.breach.name, "paused_job_does_not_start")
+
+    def test_time_that_is_far_off_is_not_mild(self):
+        history = self.play_with_wrong_delay(300)
+        self.assertEqual(history.breach.name, "waiting_job_is_due_near_the_time_asked_for")
+
+    def test_late_job_is_mild(self):
+        calls = [Call("enqueue", {"name": "job1"}), Call("drain", {})]
+        lease = Queue.lease
+
+        def lease_late(queue, *args, **kwargs):
+            return lease(queue, *args, **kwargs) if self.clock.now > EPOCH + 60 else []
+
+        with mock.patch.object(Queue, "lease", lease_late):
+            history = replay(self.clock, calls, is_strict=False)
+        self.assertIsNone(history.breach)
+        self.assertEqual(history.mild_findings, {"job_waits_only_for_a_reason"})
+
+    def test_stuck_job_is_not_mild_although_it_is_cancelled_later(self):
+        calls = [
+            Call("enqueue", {"name": "job1"}),
+            Call("drain", {}),
+            Call("cancel", {"who": "job1"}),
+        ]
+        with mock.patch.object(Queue, "lease", return_value=[]):
+            history = replay(self.clock, calls, is_strict=False)
+        self.assertEqual(history.breach.name, "job_is_not_stuck")

@@ -1,18 +1,20 @@
 """Plays the histories of many seeds, which these variables choose.
 
-HISTORIES       how many
-HISTORIES_SEED  the first seed, or "fresh" for a random one
-HISTORIES_WITH  options and actions that every history uses, such as "after,cancel_group"
+HISTORIES         how many
+HISTORIES_SEED    the first seed, or "fresh" for a random one
+HISTORIES_WITH    options and actions that every history uses, such as "after,cancel_group"
+HISTORIES_STRICT  1 to fail on a mild finding too, as the fixed seeds always do
 """
 
 import os
 import secrets
+import sys
 
 from django.db import connection
 from django.test import tag
 
 from .base import HistoryTestCase
-from .search import play_seed, report, shrink
+from .search import Tally, play_seed, report, shrink
 
 TAGS = ("locks",)
 
@@ -34,9 +36,25 @@ class SearchTests(HistoryTestCase):
     seeds = chosen_seeds()
     forced = os.environ.get("HISTORIES_WITH", "").replace(",", " ").split()
 
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.tally = Tally()
+
+    @classmethod
+    def tearDownClass(cls):
+        if os.environ.get("HISTORIES"):
+            sys.stderr.write(f"\n{cls.tally}\n")
+        super().tearDownClass()
+
+    def is_strict(self, seed):
+        is_fixed = seed in FIXED_SEEDS[connection.vendor] and not self.forced
+        return is_fixed or os.environ.get("HISTORIES_STRICT") == "1"
+
     def search(self, seeds):
         for seed in seeds:
-            history = play_seed(self.clock, seed, self.forced)
+            history = play_seed(self.clock, seed, self.forced, is_strict=self.is_strict(seed))
+            self.tally.add(seed, history)
             if history.has_failed:
                 self.fail(report(shrink(history), seed, self.forced))
 

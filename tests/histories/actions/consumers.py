@@ -119,6 +119,21 @@ def work(history, queue="shop-*", meanwhile=0, stall=False):
 def drain(history):
     """Have free consumers finish every job that they can get. The rest need a reason to wait."""
     ledger = history.ledger
+    _poll_until_idle(history)
+    for job in ledger.find("ready"):
+        ledger.check(Moment.WAIT, job)
+    late = [job for job in ledger.find("ready") if not may_wait(ledger, job)]
+    if late:
+        # Tell a delay from a stuck job now, because a later action may free the job by chance.
+        site.wait(history, 2 * PERIOD)
+        _poll_until_idle(history)
+    for job in late:
+        ledger.check(Moment.LONG_WAIT, job)
+    ledger.check(Moment.IDLE)
+
+
+def _poll_until_idle(history):
+    ledger = history.ledger
     empty_polls = 0
     while empty_polls < EMPTY_POLLS and ledger.find("ready") and not history.breach:
         site.wait(history)
@@ -128,9 +143,6 @@ def drain(history):
             break
         else:
             empty_polls += 1
-    for job in ledger.find("ready"):
-        ledger.check(Moment.WAIT, job)
-    ledger.check(Moment.IDLE)
 
 
 def _finish_due_jobs(history):
