@@ -63,7 +63,7 @@ class SearchTests(HistoryTestCase):
 
 
 def add_test(start):
-    @tag("exhaustive")
+    @tag("exhaustive", "locks")
     def test(self):
         self.search(self.seeds[start : start + SEEDS_PER_TEST])
 
