@@ -5,7 +5,7 @@ The ID of a duplicate is all that its producer knows, so its row stays while the
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from django.db import connections
@@ -14,8 +14,9 @@ from django.db.models.functions import Coalesce
 from django.db.models.lookups import In
 
 from .. import sql
+from ..clock import Now
 from ..fields import KeyField
-from ..models import UNFINISHED, Job, State
+from ..models import UNFINISHED, Job, State, Ticket
 from ..values.chunks import chunked
 
 CHUNK = 500
@@ -53,6 +54,21 @@ def unfailed_survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
         rows = sql.dialect(connection).read_jobs(connection, ("id", "state"), some)
         failed.update(pk for pk, state in rows if state in (State.DEAD, State.CANCELLED))
     return {pk: survivor for pk, survivor in found.items() if survivor not in failed}
+
+
+def pass_on_dependants(alias: str, ids: Sequence[int]) -> None:
+    """Before these jobs are deleted, have the new dependants of duplicates wait for the survivor.
+
+    A round does that too, but it needs the duplicate's row.
+    """
+    jobs = sql.dialect(connections[alias]).with_ids(Job.objects.using(alias).all(), ids)
+    rows = jobs.values_list("pk", "state", "merged_into")
+    merged = {pk: into for pk, state, into in rows if into and state == State.CANCELLED}
+    tickets = Ticket.objects.using(alias)
+    members = tickets.filter(job__in=merged, kind=Ticket.Kind.MEMBER)
+    for pk, duplicate, state in list(members.values_list("pk", "job", "state")):
+        if state == Ticket.State.PENDING:
+            tickets.filter(pk=pk).update(job=merged[duplicate], check_at=Now())
 
 
 def keep_needed(alias: str, ids: Collection[int]) -> set[int]:

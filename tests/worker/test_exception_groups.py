@@ -96,6 +96,11 @@ class GroupTests(Quiet, TestCase):
         self.assert_ready(group(KeyError()), retry_on=ExceptionGroup)
         self.assert_dead(group(KeyError()), dead_on=ExceptionGroup)
 
+    def test_outcomes_yield_only_to_a_dead_on_that_names_groups(self):
+        for outcome, attempts in ((Retry(delay=900), 1), (Snooze(900), 0)):
+            self.assert_dead(group(outcome), dead_on=ExceptionGroup)
+            self.assert_ready(group(outcome), attempts=attempts, delay=900, dead_on=Exception)
+
     def test_traceback_of_every_member_is_stored(self):
         self.run_job(group(Reject("card declined"), group(Reject("no address"))))
         traceback = Attempt.objects.get().traceback

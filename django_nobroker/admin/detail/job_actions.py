@@ -97,9 +97,12 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
     job = page.find(request, str(pk))
     if job is None:
         return page.missing(request, pk)
-    if _is_stale(request, job) or job.state not in operation.states:
+    must_ask = operation.loses and "confirmed" not in request.POST
+    # The page of a job that keeps snoozing or retrying is always stale, but must offer Cancel.
+    asks_anyway = must_ask and operation is CANCEL and request.POST.get("state") == job.state
+    if (_is_stale(request, job) and not asks_anyway) or job.state not in operation.states:
         return _refused(page, request, job, operation)
-    if operation.loses and "confirmed" not in request.POST:
+    if must_ask:
         return _question(page, request, job, operation)
     form = operation.form(request.POST)
     if not form.is_valid():
@@ -124,11 +127,15 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
 def _question(
     page: BaseJobPage, request: HttpRequest, job: Job, operation: Operation
 ) -> HttpResponse:
+    if _is_stale(request, job):
+        text = _("Nothing was done yet. Job %s ran or was retried in the meantime.")
+        messages.warning(request, text % cells.job_name(job))
+    seen = {"state": job.state} if operation is CANCEL else seen_fields(job)
     context = {
         **operation.asked(1),
         "title": title(job),
         "summary": operation.note(Job.objects.using(job._state.db).filter(pk=job.pk)),
-        "fields": [*seen_fields(job).items(), ("confirmed", "yes")],
+        "fields": [*seen.items(), ("confirmed", "yes")],
         "back": page.address_of(request, "change", job.pk),
     }
     return page.show(request, job, "question", context)
