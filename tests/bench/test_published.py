@@ -13,7 +13,7 @@ if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
 from benchmarks import ordinary, realistic, rounds, summary
-from benchmarks.handlers.setups import SETUPS
+from benchmarks.handlers.setups import AIMS, SETUPS
 
 OURS = "django-nobroker"
 
@@ -35,12 +35,19 @@ def server_time(name):
     return two_digits(median(server for server, _workers in results))
 
 
-def beside_best_celery(workload):
+def beside_best_celery(workload, aim):
+    """Return our rounds and those of Celery's fastest set-up with the same aim."""
     results = stored("realistic")["workloads"][workload]
-    setups = [setup for setup in SETUPS if setup.queue == "Celery" and not setup.needs_threads]
-    best = max(setups, key=lambda setup: rate(results, setup.name))
-    ours, theirs = (rounds.number(rate(results, name)) for name in (OURS, best.name))
-    return f"{ours} tasks a second, compared with {theirs} for Celery's {best.description}"
+    setups = [setup for setup in SETUPS if setup.aim == aim and setup.name in results[0]]
+    [ours] = [setup.name for setup in setups if setup.queue == OURS]
+    celery = [setup.name for setup in setups if setup.queue == "Celery"]
+    best = max(celery, key=lambda name: rate(results, name))
+    return [[result[name] for result in results] for name in (ours, best)]
+
+
+def comparison(workload, aim, key, write=rounds.number):
+    medians = (median(run[key] for run in runs) for runs in beside_best_celery(workload, aim))
+    return "{} (Celery: {})".format(*map(write, medians))
 
 
 def no_op_rate(database):
@@ -49,8 +56,27 @@ def no_op_rate(database):
 
 class ReadmeTests(SimpleTestCase):
     def setUp(self):
-        lines = page("README.md").section("Limits and performance").splitlines()
-        self.header, *self.rows = (line[2:-2].split(" | ") for line in lines if line[:2] == "| ")
+        blocks = page("README.md").section("Limits and performance").split("\n\n")
+        (_header, *self.comparisons), (self.header, *self.rows) = (
+            [line[2:-2].split(" | ") for line in block.splitlines() if line[:2] == "| "]
+            for block in blocks
+            if block.startswith("|")
+        )
+
+    def test_each_comparison_is_with_celerys_fastest_setup_for_the_same_aim(self):
+        expected = [
+            [
+                comparison("orm", aim, "drain"),
+                comparison("cpu", aim, "drain"),
+                comparison("orm", aim, "repeats", "{:g}".format),
+            ]
+            for aim in AIMS
+        ]
+        self.assertEqual([cells for _options, *cells in self.comparisons], expected)
+
+    def test_comparison_has_at_least_seven_rounds(self):
+        for results in stored("realistic")["workloads"].values():
+            self.assertGreaterEqual(len(results), 7)
 
     def test_each_result_is_a_stored_one(self):
         expected = [
@@ -58,8 +84,6 @@ class ReadmeTests(SimpleTestCase):
                 f"{server_time('ordinary')} ms per job, "
                 f"or {server_time('limits-4')} ms with a concurrency limit"
             ),
-            beside_best_celery("orm"),
-            beside_best_celery("cpu"),
             (
                 f"About {no_op_rate('postgresql')} tasks a second on PostgreSQL, "
                 f"{no_op_rate('mysql')} on MariaDB and {no_op_rate('sqlite')} on SQLite"

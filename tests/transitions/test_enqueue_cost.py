@@ -97,7 +97,8 @@ class ResolvedOptionsTests(TransactionTestCase):
     def test_replaced_policy_applies_to_the_next_enqueue(self):
         plain.enqueue(1)
         self.addCleanup(vars(plain.func).clear)
-        policy(max_attempts=2)(plain.func)
+        with self.assertWarnsMessage(RuntimeWarning, "also change the task"):
+            policy(max_attempts=2)(plain.func)
         self.assertEqual(self.max_attempts(plain), 2)
 
     def test_expiry_is_compared_with_run_after_at_each_enqueue(self):
