@@ -67,6 +67,10 @@ class Proxy:
                 continue
             server = socket.create_connection(self.target)
             self.pairs.append((client, server))
+            if self.is_cut:
+                # The cut came while the server was answering, and has missed this pair.
+                hang_up(client, server)
+                continue
             for source, sink in ((client, server), (server, client)):
                 threading.Thread(target=self.carry, args=(source, sink), daemon=True).start()
 
