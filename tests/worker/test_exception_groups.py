@@ -62,6 +62,15 @@ class GroupTests(Quiet, TestCase):
         self.assert_ready(group(Retry(delay=1), Retry(delay=900), Retry(delay=None)), delay=900)
         self.assert_ready(group(Retry(delay=1), Retry(delay=None)), delay=BACKOFF)
 
+    def test_snooze_that_cannot_be_read_is_an_ordinary_error(self):
+        class Unreadable(Snooze):
+            seconds = property(lambda self: 1 / 0, lambda self, value: None)
+
+            def __init__(self):
+                pass
+
+        self.assert_ready(group(Unreadable()))
+
     def test_snooze_pauses_its_key(self):
         error = group(Snooze(900), Snooze(900, pause="erp"))
         self.run_job(error, gates={"limit": Limit(1, key="erp")})

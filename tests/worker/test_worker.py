@@ -132,7 +132,7 @@ class RunTests(Quiet, TransactionTestCase):
         Queue().enqueue_many(["slow", *range(30)])
         with (
             mock.patch.object(Claimer, "claim", claim),
-            mock.patch.object(Prefetch, "count", lambda prefetch: 30),
+            mock.patch.object(Prefetch, "count", lambda prefetch, seconds: 30),
         ):
             stats = work(handler)
         self.assertEqual(stats.succeeded, 31)

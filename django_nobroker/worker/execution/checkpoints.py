@@ -50,8 +50,11 @@ class WorkerCheckpoints(Checkpoints):
             return self._suspension
         if error is None:
             return None
-        if snoozes := self._claimed.outcomes_in(error, Snooze):
-            return max(snoozes, key=lambda snooze: (snooze.seconds, bool(snooze.pause)))
+        if issubclass(type(error), BaseExceptionGroup):
+            # An exception class of the user's own may raise when it is inspected.
+            with suppress(Exception):
+                if snoozes := self._claimed.outcomes_in(error, Snooze):
+                    return max(snoozes, key=lambda snooze: (snooze.seconds, bool(snooze.pause)))
         if type(error) is TimeoutError:
             with suppress(Error):
                 if deadlock := deadlock_behind(error, self.job):
