@@ -49,6 +49,26 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(result.result, [1, [2, 3]])
 
+    def test_results_of_a_group_beside_a_task_stay_nested(self):
+        echo = self.task("echo")
+        result = chord([echo.s(1), echo.s(2) | group(echo.s(), echo.s())])(echo.s())
+        run_due()
+        self.assertEqual(result.result, [1, [2, 2]])
+
+    def test_chord_that_is_applied_again_waits_for_its_new_parts(self):
+        echo = self.task("echo")
+        signature = chord([echo.s(name).set(queue=name) for name in "ab"], echo.s())
+        signature.freeze()
+        signature.apply_async()
+        run_due("a")
+        Job.objects.all().delete()
+        signature.apply_async()
+        run_due("b")
+        run_due("celery")
+        self.assertEqual(calls, ["a", "b"])
+        run_due()
+        self.assertEqual(calls, ["a", "b", "a", ["a", "b"]])
+
     @tag("exhaustive")
     def test_failed_chord_completes_when_its_part_is_retried(self):
         echo = self.task("echo")
