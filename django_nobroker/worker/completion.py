@@ -11,6 +11,7 @@ from ..exceptions import StepError
 from ..models import Job
 from ..outcomes import Reject
 from ..output.texts import LONG
+from ..values.failures import members_of
 from .claimed import ClaimedJob, Fault
 
 # Masking an error delays other outcomes. With a longer payload, only the first failure is masked
@@ -72,7 +73,11 @@ class Completion(Event):
             return ""
         if policy.is_fatal(self.error):
             return "this error is in dead_on"
-        return "" if issubclass(kind, policy.retry_on) else "this error is not in retry_on"
+        if issubclass(kind, policy.retry_on):
+            return ""
+        if any(map(policy.is_fatal, members_of(self.error))):
+            return "one of its errors is in dead_on"
+        return "this error is not in retry_on"
 
     def follow_up(self) -> None:
         """Write the jobs that continue this one."""

@@ -123,6 +123,12 @@ class GroupTests(Quiet, TestCase):
         self.assertIn("because this error is in dead_on", logs.output[0])
         self.assertNotIn("retry_on", logs.records[1].getMessage())
 
+    def test_log_blames_dead_on_if_one_member_is_in_it(self):
+        error = group(ConnectionError(), PermissionError())
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            self.run_job(error, retry_on=OSError, dead_on=PermissionError)
+        self.assertIn("because one of its errors is in dead_on", logs.output[0])
+
 
 class TaskGroupTests(TransactionTestCase):
     def test_snooze_inside_a_task_group_postpones_the_job(self):
