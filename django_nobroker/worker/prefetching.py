@@ -27,7 +27,7 @@ LARGE_RESULT = 32 * 1024
 
 
 class PrefetchRules:
-    """Answers the claimer and the completer for one value of `--prefetch`. Times are seconds."""
+    """The prefetch and save intervals, in seconds, for one value of `--prefetch`."""
 
     def __init__(self, seconds: float | None = None) -> None:
         self._seconds = PREFETCH_SECONDS if seconds is None else seconds
@@ -61,7 +61,7 @@ class PrefetchRules:
 
 
 def _is_urgent(ended: Completion) -> bool:
-    """Return whether an outcome must be saved as soon as by default."""
+    """Return whether an outcome must be saved without the extra delay."""
     job = ended.job
     return (
         # An error keeps the handler's local variables in memory. A released job is due at once.

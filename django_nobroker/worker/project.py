@@ -40,7 +40,7 @@ def import_project() -> None:
 
 
 def finding_tasks_like_worker() -> AbstractContextManager[None]:
-    """Return a block in which a command imports the project if it cannot import a task without.
+    """Return a context manager that imports the project if a task fails to import.
 
     Importing it up front would slow each command, and run a URLconf's queries before `migrate`.
     """

@@ -56,7 +56,7 @@ def job_name(job: Job) -> str:
 def call(name: str, job: Any) -> SafeString:
     """Return a name, which may be empty, and the arguments of a summarized job in brackets."""
     text = job.summary.arguments
-    # The note that stands for a large payload has its own.
+    # The placeholder for a large payload already has brackets.
     text = text if job.small_payload is None else f"({text})"
     return format_html('{}<code class="nobroker-arguments">{}</code>', name, text)
 

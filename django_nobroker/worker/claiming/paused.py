@@ -21,7 +21,7 @@ class PausedQueues:
 
     def __init__(self, alias: str, sooner: float = 0.0) -> None:
         self._alias = alias
-        # A worker that prefetches more seconds of work reads the names that much sooner.
+        # Seconds to subtract from PAUSED_MAX_AGE, because prefetched jobs delay a pause.
         self._sooner = sooner
         self.controls = Controls()
         self.read_at = -math.inf
