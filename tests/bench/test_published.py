@@ -30,9 +30,18 @@ def two_digits(value):
     return f"{float(f'{value:.2g}'):,g}"
 
 
+def beside_best_peer(figures, ours, best):
+    """Return our figure, and a remark with the best one of another package."""
+    peer = best((name for name in figures if not name.startswith(OURS)), key=figures.get)
+    return two_digits(figures[ours]), f"({peer}: {two_digits(figures[peer])})"
+
+
 def server_time(name):
-    results = stored(name)["queues"][OURS][ordinary.TRICKLE]
-    return two_digits(median(server for server, _workers in results))
+    times = {
+        queue: median(server for server, _workers in scenes[ordinary.TRICKLE])
+        for queue, scenes in stored(name)["queues"].items()
+    }
+    return beside_best_peer(times, OURS, min)
 
 
 def beside_best_celery(workload, aim):
@@ -51,13 +60,16 @@ def comparison(workload, aim, key, write=rounds.number):
 
 
 def no_op_rate(database):
-    return two_digits(rate(stored("published")["rounds"], f"{OURS}-tasks@{database}"))
+    results = stored("published")["rounds"]
+    names = [name for name in results[0] if name.endswith(f"@{database}")]
+    rates = {name.partition("@")[0]: rate(results, name) for name in names}
+    return beside_best_peer(rates, f"{OURS}-tasks", max)
 
 
 class ReadmeTests(SimpleTestCase):
     def setUp(self):
         blocks = page("README.md").section("Limits and performance").split("\n\n")
-        (_header, *self.comparisons), (self.header, *self.rows) = (
+        (self.header, *self.comparisons), (_header, *self.rows) = (
             [line[2:-2].split(" | ") for line in block.splitlines() if line[:2] == "| "]
             for block in blocks
             if block.startswith("|")
@@ -80,13 +92,11 @@ class ReadmeTests(SimpleTestCase):
 
     def test_each_result_is_a_stored_one(self):
         expected = [
-            (
-                f"{server_time('ordinary')} ms per job, "
-                f"or {server_time('limits-4')} ms with a concurrency limit"
+            "{} ms {}, or {} ms with a concurrency limit {}".format(
+                *server_time("ordinary"), *server_time("limits-4")
             ),
-            (
-                f"About {no_op_rate('postgresql')} tasks a second on PostgreSQL, "
-                f"{no_op_rate('mysql')} on MariaDB and {no_op_rate('sqlite')} on SQLite"
+            "{} on PostgreSQL {}, {} on MariaDB {}, {} on SQLite {}".format(
+                *no_op_rate("postgresql"), *no_op_rate("mysql"), *no_op_rate("sqlite")
             ),
         ]
         self.assertEqual([result for _what, result in self.rows], expected)
@@ -99,8 +109,18 @@ class ReadmeTests(SimpleTestCase):
 
 class ManualTests(SimpleTestCase):
     def test_each_table_is_a_stored_one(self):
-        text = (ROOT / "docs/explanation/benchmarks.md").read_text(encoding="utf-8")
-        tables = [block for block in text.split("\n\n") if block.startswith("|")]
-        expected = [ordinary.table(stored(name)) for name in ("ordinary", "limits-4", "limits-10")]
-        expected += map(realistic.table, stored("realistic")["workloads"].values())
-        self.assertEqual(tables, expected)
+        def traffic(*names):
+            return [ordinary.table(stored(name)) for name in names]
+
+        rows, computing = map(realistic.table, stored("realistic")["workloads"].values())
+        pages = {
+            "docs/explanation/benchmarks.md": [*traffic("ordinary", "limits-4"), rows],
+            "benchmarks/results/ordinary.md": traffic(
+                "ordinary-mysql", "ordinary-sqlite", "limits-10"
+            ),
+            "benchmarks/results/realistic.md": [computing],
+        }
+        for path, expected in pages.items():
+            with self.subTest(path):
+                blocks = (ROOT / path).read_text(encoding="utf-8").strip().split("\n\n")
+                self.assertEqual([block for block in blocks if block.startswith("|")], expected)
