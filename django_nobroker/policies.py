@@ -11,6 +11,7 @@ import math
 import random
 import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack
@@ -228,9 +229,10 @@ class Policy:
 
     def is_fatal(self, error: Any) -> bool:
         """Return whether `dead_on` matches an error, or each member of a group."""
-        # Check the type, because a custom exception may raise when __class__ is accessed.
-        if issubclass(type(error), self.dead_on):
-            return True
+        # A custom exception may raise when __class__ is accessed.
+        with suppress(Exception):
+            if isinstance(error, self.dead_on):
+                return True
         is_group = issubclass(type(error), BaseExceptionGroup)
         return is_group and all(map(self.is_fatal, error.exceptions))
 

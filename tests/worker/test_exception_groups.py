@@ -101,6 +101,16 @@ class GroupTests(Quiet, TestCase):
         error = group(ConnectionError(), PermissionError())
         self.assert_dead(error, retry_on=OSError, dead_on=PermissionError)
 
+    def test_dead_on_accepts_a_class_that_inspects_the_error(self):
+        class MatchesGone(type):
+            def __instancecheck__(cls, error):
+                return getattr(error, "errno", None) == 410
+
+        gone = MatchesGone("Gone", (Exception,), {})
+        for error in (OSError(410, "gone"), group(OSError(410, "gone"))):
+            self.assert_dead(error, dead_on=gone)
+        self.assert_ready(OSError(503, "down"), dead_on=gone)
+
     def test_options_match_the_class_of_the_group(self):
         self.assert_ready(group(KeyError()), retry_on=ExceptionGroup)
         self.assert_dead(group(KeyError()), dead_on=ExceptionGroup)
