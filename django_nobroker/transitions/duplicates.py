@@ -61,14 +61,15 @@ def pass_on_dependants(alias: str, ids: Sequence[int]) -> None:
 
     A round does that too, but it needs the duplicate's row.
     """
-    jobs = sql.dialect(connections[alias]).with_ids(Job.objects.using(alias).all(), ids)
-    rows = jobs.values_list("pk", "state", "merged_into")
-    merged = {pk: into for pk, state, into in rows if into and state == State.CANCELLED}
-    tickets = Ticket.objects.using(alias)
-    members = tickets.filter(job__in=merged, kind=Ticket.Kind.MEMBER)
-    for pk, duplicate, state in list(members.values_list("pk", "job", "state")):
-        if state == Ticket.State.PENDING:
-            tickets.filter(pk=pk).update(job=merged[duplicate], check_at=Now())
+    dialect, tickets = sql.dialect(connections[alias]), Ticket.objects.using(alias)
+    dialect.take_write_lock(connections[alias])
+    rows = dialect.with_ids(Job.objects.using(alias).all(), ids).values_list("pk", "merged_into")
+    members = tickets.filter(job__in=[pk for pk, into in rows if into], kind=Ticket.Kind.MEMBER)
+    found = members.values_list("pk", "job", "state")
+    pending = {pk: job for pk, job, state in found if state == Ticket.State.PENDING}
+    survivor_of = survivors(alias, set(pending.values()))
+    for pk, duplicate in pending.items():
+        tickets.filter(pk=pk).update(job=survivor_of.get(duplicate, duplicate), check_at=Now())
 
 
 def keep_needed(alias: str, ids: Collection[int]) -> set[int]:
