@@ -99,6 +99,7 @@ def change_chunk(jobs: JobQuerySet, ids: Sequence[int], change: Change, witness:
     dialect = sql.dialect(connections[jobs.db])
 
     def work(held: list[int]) -> int:
+        dialect.take_write_lock(connections[jobs.db])
         before = list(dialect.with_ids(jobs, held).order_by("pk").only(*WITNESSED)) if held else []
         chunk = Job.objects.using(jobs.db).filter(pk__in=[job.pk for job in before])
         if before and (count := change(chunk)) is not None and count < len(before):

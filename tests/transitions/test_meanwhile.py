@@ -1,8 +1,10 @@
 """Deletes, bulk changes and retry loops, when a row changes after they have read it."""
 
+from collections import defaultdict
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from unittest import mock
+from unittest import mock, skipUnless
 
 from django.db import OperationalError, connection, transaction
 from django.test import TestCase, TransactionTestCase
@@ -28,8 +30,42 @@ def patch_dialect(name, **behavior):
     return mock.patch.object(type(sql.dialect(connection)), name, **behavior)
 
 
+@contextmanager
+def verbs_by_transaction():
+    """Collect the first words of the statements in each outermost atomic() block of a test."""
+    found, depth = defaultdict(list), len(connection.atomic_blocks)
+
+    def record(execute, statement, *args):
+        verb = statement.split()[0]
+        if len(connection.atomic_blocks) > depth and verb not in ("SAVEPOINT", "RELEASE"):
+            found[connection.atomic_blocks[depth]].append(verb)
+        return execute(statement, *args)
+
+    with connection.execute_wrapper(record):
+        yield found
+
+
 def prune(jobs):
     return transitions.prune("default", Queue().options, {})
+
+
+# Each operation, with the state of the jobs that it applies to.
+OPERATIONS = {
+    ("done", "prune"): prune,
+    ("dead", "prune"): prune,
+    ("cancelled", "prune"): prune,
+    ("done", "compact"): lambda jobs: transitions.compact("default", jobs).removed,
+    ("done", "rerun"): transitions.rerun,
+    ("dead", "delete"): partial(transitions.delete, states=["dead"]),
+    ("dead", "export"): lambda jobs: sum(transfers.export_jobs(jobs.dead(), list)),
+    ("dead", "requeue"): transitions.requeue,
+    ("dead", "restart"): transitions.restart,
+    ("dead", "skip"): transitions.skip,
+    ("dead", "edit"): partial(transitions.edit, payload_text="2"),
+    ("dead", "delete in steps"): lambda jobs: (
+        transitions.change_for(HOUR, jobs.dead(), transitions.delete, list).changed
+    ),
+}
 
 
 class BulkChangeTests(Quiet, TestCase):
@@ -60,27 +96,25 @@ class BulkChangeTests(Quiet, TestCase):
 
     def test_job_that_runs_again_is_spared(self):
         self.enterContext(self.settings(NOBROKER={"KEEP_DEAD": HOUR}))
-        operations = {
-            ("done", "prune"): prune,
-            ("dead", "prune"): prune,
-            ("cancelled", "prune"): prune,
-            ("done", "compact"): lambda jobs: transitions.compact("default", jobs).removed,
-            ("done", "rerun"): transitions.rerun,
-            ("dead", "delete"): partial(transitions.delete, states=["dead"]),
-            ("dead", "export"): lambda jobs: sum(transfers.export_jobs(jobs.dead(), list)),
-            ("dead", "requeue"): transitions.requeue,
-            ("dead", "restart"): transitions.restart,
-            ("dead", "skip"): transitions.skip,
-            ("dead", "edit"): partial(transitions.edit, payload_text="2"),
-            ("dead", "delete in steps"): lambda jobs: (
-                transitions.change_for(HOUR, jobs.dead(), transitions.delete, list).changed
-            ),
-        }
-        for (state, name), operation in operations.items():
+        for (state, name), operation in OPERATIONS.items():
             with self.subTest(name, state=state):
                 Queue().purge()
                 job, _ = self.ended(state), self.ended(state)
                 self.assert_spares(job, operation, partial(self.run_again, job))
+
+    @skipUnless(connection.vendor == "sqlite", "only SQLite refuses a write after a read")
+    def test_transaction_that_writes_begins_with_a_write(self):
+        self.enterContext(self.settings(NOBROKER={"KEEP_DEAD": HOUR}))
+        operations = OPERATIONS | {("dead", "purge"): lambda jobs: Queue().purge()}
+        for (state, name), operation in operations.items():
+            with self.subTest(name, state=state):
+                Queue().purge()
+                self.ended(state)
+                with verbs_by_transaction() as transactions:
+                    operation(Job.objects.using("default").all())
+                first = {verbs[0] for verbs in transactions.values() if {*verbs} != {"SELECT"}}
+                self.assertTrue(first)
+                self.assertNotIn("SELECT", first)
 
     def test_prune_spares_a_job_that_has_just_ended_again(self):
         job, _ = self.ended("done"), self.ended("done")
