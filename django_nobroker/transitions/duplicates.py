@@ -5,7 +5,7 @@ The ID of a duplicate is all that its producer knows, so its row stays while the
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from functools import partial
 
 from django.db import connections
@@ -14,9 +14,8 @@ from django.db.models.functions import Coalesce
 from django.db.models.lookups import In
 
 from .. import sql
-from ..clock import Now
 from ..fields import KeyField
-from ..models import UNFINISHED, Job, State, Ticket
+from ..models import UNFINISHED, Job, State
 from ..values.chunks import chunked
 
 CHUNK = 500
@@ -44,32 +43,6 @@ def survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
             if found[job.pk] != job.pk:
                 by_target[target] = found[job.pk]
     return found
-
-
-def unfailed_survivors(alias: str, ids: Collection[int]) -> dict[int, int]:
-    """Return what `survivors` does, without the survivors that are dead or cancelled."""
-    connection, found = connections[alias], survivors(alias, ids)
-    failed: set[int] = set()
-    for some in chunked(sorted(set(found.values())), CHUNK):
-        rows = sql.dialect(connection).read_jobs(connection, ("id", "state"), some)
-        failed.update(pk for pk, state in rows if state in (State.DEAD, State.CANCELLED))
-    return {pk: survivor for pk, survivor in found.items() if survivor not in failed}
-
-
-def pass_on_dependants(alias: str, ids: Sequence[int]) -> None:
-    """Before these jobs are deleted, have the new dependants of duplicates wait for the survivor.
-
-    A round does that too, but it needs the duplicate's row.
-    """
-    dialect, tickets = sql.dialect(connections[alias]), Ticket.objects.using(alias)
-    dialect.take_write_lock(connections[alias])
-    rows = dialect.with_ids(Job.objects.using(alias).all(), ids).values_list("pk", "merged_into")
-    members = tickets.filter(job__in=[pk for pk, into in rows if into], kind=Ticket.Kind.MEMBER)
-    found = members.values_list("pk", "job", "state")
-    pending = {pk: job for pk, job, state in found if state == Ticket.State.PENDING}
-    survivor_of = survivors(alias, set(pending.values()))
-    for pk, duplicate in pending.items():
-        tickets.filter(pk=pk).update(job=survivor_of.get(duplicate, duplicate), check_at=Now())
 
 
 def keep_needed(alias: str, ids: Collection[int]) -> set[int]:
