@@ -102,7 +102,7 @@ class BulkChangeTests(Quiet, TestCase):
                 job, _ = self.ended(state), self.ended(state)
                 self.assert_spares(job, operation, partial(self.run_again, job))
 
-    @skipUnless(connection.vendor == "sqlite", "only SQLite refuses a write after a read")
+    @skipUnless(sql.dialect(connection).has_single_writer, "others allow a write after a read")
     def test_transaction_that_writes_begins_with_a_write(self):
         self.enterContext(self.settings(NOBROKER={"KEEP_DEAD": HOUR}))
         operations = OPERATIONS | {("dead", "purge"): lambda jobs: Queue().purge()}
