@@ -9,7 +9,7 @@ from django.test import override_settings
 from tests.admin.letters import dead
 from tests.support.admin.actions import Asking
 
-from . import RELEASES, extract
+from . import extract
 
 TEMPLATES = "django_nobroker/templates"
 
@@ -17,7 +17,7 @@ TEMPLATES = "django_nobroker/templates"
 class CopiedTemplateTests(Asking):
     def test_confirmation_shows_its_groups_and_examples(self):
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        extract(RELEASES[-1], folder, f"{TEMPLATES}/admin/nobroker/question.html")
+        extract("710c5d7c", folder, f"{TEMPLATES}/admin/nobroker/question.html")
         jobs = dead(11, task="shop.charge") + dead(payload_text='"order-7"')
         with override_settings(TEMPLATES=[settings.TEMPLATES[0] | {"DIRS": [folder / TEMPLATES]}]):
             question = self.ask("discard", jobs)
