@@ -13,6 +13,7 @@ class HandlerOutcome(Exception):
     """Base of the exceptions by which a handler chooses an outcome."""
 
 
+# An alias that projects may import.
 Outcome = HandlerOutcome
 
 

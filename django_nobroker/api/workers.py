@@ -142,10 +142,10 @@ class RemoteWorker(Leaser):
         if not self._apply(settle.released(job)):
             raise not_held(job.id)
 
-    def _apply(self, outcome: settle.Outcome) -> bool:
+    def _apply(self, outcome: settle.Settlement) -> bool:
         return bool(retry_on_conflict(self.alias, lambda: settle.apply(self.alias, [outcome])))
 
-    def _settle(self, outcome: settle.Outcome, error: Exception | None = None) -> None:
+    def _settle(self, outcome: settle.Settlement, error: Exception | None = None) -> None:
         job, now = outcome.job, datetime.now(UTC)
         seconds = max(0.0, (now - (job.leased_at or now)).total_seconds())
         if not self._apply(outcome):

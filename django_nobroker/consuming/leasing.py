@@ -30,7 +30,7 @@ from ..transitions.gates.gatekeeper import Gatekeeper
 from ..transitions.gates.inbox import load_slots
 from ..transitions.gates.task_controls import held_keys
 from ..transitions.lease import lease_or_hold
-from ..transitions.settle import Outcome, apply, released
+from ..transitions.settle import Settlement, apply, released
 from ..values.failures import clean
 from ..values.queue_filter import QueueFilter
 
@@ -200,7 +200,7 @@ class Leaser:
         self,
         alias: str,
         options: QueueOptions,
-        report: Callable[[Sequence[Outcome]], None] = report_and_count,
+        report: Callable[[Sequence[Settlement]], None] = report_and_count,
     ) -> None:
         """End the leases that were seen expired a visibility timeout ago, and mark new ones."""
         asked = monotonic()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from ..transitions.settle import Outcome
+from ..transitions.settle import Settlement
 from .base import Event
 from .counters import Counters, count_now
 from .log import contained, record
@@ -28,7 +28,7 @@ def report(events: Iterable[Event]) -> None:
                     send()
 
 
-def report_and_count(outcomes: Sequence[Outcome], error: BaseException | None = None) -> None:
+def report_and_count(outcomes: Sequence[Settlement], error: BaseException | None = None) -> None:
     """Report committed outcomes, and add them to the charts, in a process without a `Counters`."""
     events = [Event(outcome.job, outcome, error) for outcome in outcomes]
     report(events)

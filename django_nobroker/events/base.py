@@ -11,14 +11,14 @@ from ..models import Job
 from ..output.texts import JobTexts
 from ..sql import Transition
 from ..tasks import SUPPORTED
-from ..transitions.settle import Outcome
+from ..transitions.settle import Settlement
 
 
 class Event:
     """A committed outcome, or one that came too late."""
 
     job: Job
-    outcome: Outcome
+    outcome: Settlement
     # The exception that the handler raised. For other failures, one is built from the outcome.
     error: BaseException | None
     # How long the attempt ran, if that is known.
@@ -41,7 +41,7 @@ class Event:
     def __init__(
         self,
         job: Job,
-        outcome: Outcome,
+        outcome: Settlement,
         error: BaseException | None = None,
         seconds: float = 0.0,
         is_lost: bool = False,

@@ -61,7 +61,7 @@ def seconds_left(job: Job, default: float | datetime | None) -> float:
 
 def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
     """Cancel jobs that had expired when they were leased."""
-    outcomes = [settle.Outcome(job, EXPIRE) for job in expired]
+    outcomes = [settle.Settlement(job, EXPIRE) for job in expired]
     retry_on_conflict(alias, lambda: settle.apply(alias, outcomes))
     _log(len(expired), expired[0].queue)
 

@@ -31,7 +31,7 @@ from ..values.chunks import chunked
 from . import duplicates
 from .conflicts import retry_on_conflict
 from .gates import inbox
-from .moves import Outcome
+from .moves import Settlement
 from .notifications import announce
 
 logger = logging.getLogger("django_nobroker")
@@ -254,7 +254,7 @@ def _store(alias: str, messages: Sequence[Step]) -> None:
     _wake(alias, waiting)
 
 
-def suspended(alias: str, snoozes: Sequence[Outcome]) -> None:
+def suspended(alias: str, snoozes: Sequence[Settlement]) -> None:
     """Wake the jobs that this transaction has just suspended, if their messages have arrived."""
     if awaited := {one.job.id: name for one in snoozes if (name := one.values.get("message"))}:
         arrived = [step for step in _steps(alias, awaited, {*awaited.values()}) if step.has_message]

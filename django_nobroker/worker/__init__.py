@@ -3,7 +3,7 @@
 A job is handed over twice, and needs four objects:
 
     claimer ──ClaimedJob──> runner ──Completion──> completer
-      Job: its row                                   Outcome: what is written
+      Job: its row                                Settlement: what is written
 
 Read it in this order:
 

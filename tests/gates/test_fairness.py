@@ -13,7 +13,7 @@ from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
-from django_nobroker.transitions.moves import RELEASE, Outcome
+from django_nobroker.transitions.moves import RELEASE, Settlement
 from tests.support.work import Quiet
 from tests.support.workflows import SHOP
 
@@ -296,7 +296,7 @@ class OvertakenTests(Quiet, GatesMixin, TestCase):
         self.queue.enqueue("loop", rate=rate)
         [loop] = self.lease("loop")
         admit()
-        settle.apply("default", [Outcome(loop, RELEASE, values={"has_started": True})])
+        settle.apply("default", [Settlement(loop, RELEASE, values={"has_started": True})])
         admit()
         self.finish("loop")
         self.queue.ack(running)

@@ -19,7 +19,7 @@ from ...models.conditions import InArray
 from ...models.tickets import SLOT_PREFIXES, TASK_KEYS, shown
 from ...values.arguments import seconds_of, whole_number
 from ...values.credentials import MASK
-from ..moves import Outcome
+from ..moves import Settlement
 from ..notifications import EVERY_QUEUE, announce
 from .contention import contested
 from .inbox import MAX_DELAY, load_slots
@@ -111,7 +111,7 @@ def gates_to_pause(job: Job, pause: bool | str) -> list[str]:
     return found
 
 
-def pause_for(alias: str, outcomes: Sequence[Outcome]) -> None:
+def pause_for(alias: str, outcomes: Sequence[Settlement]) -> None:
     """Pause the keys that snoozed jobs have named. A pause that lasts longer stays as it is."""
     longest: dict[str, tuple[float, int]] = {}
     for outcome in outcomes:

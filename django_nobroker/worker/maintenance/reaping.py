@@ -120,7 +120,7 @@ class Reap(MaintenanceTask):
             self._note_lock_wait(asked)
             return 0
 
-    def _report(self, reaped: Sequence[settle.Outcome]) -> None:
+    def _report(self, reaped: Sequence[settle.Settlement]) -> None:
         self._dispatcher.put([Event(outcome.job, outcome) for outcome in reaped])
 
     def _in_touch(self, timeout: float) -> float:
