@@ -23,7 +23,7 @@ from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, TimeOr, monotonic
 from ..conf import QueueOptions
 from ..consuming.housekeeping import DELIVERY, cleanups
-from ..consuming.leasing import Leaser
+from ..consuming.leasing import WorkerlessLeaser
 from ..events.counters import Counters
 from ..exceptions import LeaseLost, RemoteError
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
@@ -68,7 +68,7 @@ class Throttle:
         self._until = -math.inf
 
 
-class RemoteWorker(Leaser):
+class RemoteWorker(WorkerlessLeaser):
     """All workers of one client for one queue, as this process sees them."""
 
     leases_tasks = False

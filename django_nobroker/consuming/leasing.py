@@ -1,7 +1,7 @@
 """Leases jobs from due lanes, for workers, Queue.lease() and the HTTP API.
 
 All of them divide a claim between lanes with `lease_lanes`, and write it with `transitions.lease`.
-A worker runs maintenance on other threads; a `Leaser` runs it before it leases.
+A worker runs maintenance on other threads; a `WorkerlessLeaser` runs it before it leases.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from ..transitions.settle import Settlement, apply, released
 from ..values.failures import clean
 from ..values.queue_filter import QueueFilter
 
-# How often a Leaser scans for expired leases, as a fraction of the visibility timeout.
+# How often a leaser scans for expired leases, as a fraction of the visibility timeout.
 SCAN_EVERY = 0.25
-# Seconds that a Leaser may spend on admitting blocked jobs before it leases.
+# Seconds that a leaser may spend on admitting blocked jobs before it leases.
 GATES_BUDGET = 1.0
 shared_gatekeeper = lru_cache(Gatekeeper)
 
@@ -102,7 +102,7 @@ def _without_paused(alias: str, jobs: list[Job]) -> list[Job]:
     return [job for job in jobs if job not in stopped]
 
 
-class Leaser:
+class WorkerlessLeaser:
     """Leases the jobs of one queue where no worker may be running. Threads can share one."""
 
     # Whether tasks are leased as well as payload jobs.
@@ -128,7 +128,7 @@ class Leaser:
         jobs: list[Job] = []
 
         def lease(lane: Lane, wanted: int) -> list[Job]:
-            claim = sql.Claim(
+            claim = sql.ClaimQuery(
                 lane,
                 wanted,
                 holder,
@@ -154,7 +154,7 @@ class Leaser:
         return jobs
 
     def _claim(
-        self, alias: str, claim: sql.Claim, task_gates: Sequence[str], *, must_find: bool
+        self, alias: str, claim: sql.ClaimQuery, task_gates: Sequence[str], *, must_find: bool
     ) -> list[Job]:
         """Lease from one lane. With `must_find`, go on past any number of held jobs."""
         if not (task_gates and claim.tasks):

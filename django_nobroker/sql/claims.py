@@ -79,7 +79,7 @@ class Seen(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class ClaimQuery:
     """What to lease: from which lane, how many jobs, by whom and for how long."""
 
     lane: Lane

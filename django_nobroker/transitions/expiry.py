@@ -66,7 +66,7 @@ def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
     _log(len(expired), expired[0].queue)
 
 
-def skip_expiring(alias: str, claim: sql.Claim) -> sql.Claim:
+def skip_expiring(alias: str, claim: sql.ClaimQuery) -> sql.ClaimQuery:
     """Return the claim, starting at the first job that has MARGIN seconds left if there is one.
 
     In an overloaded lane the first job is always about to expire, so none would ever start.

@@ -16,9 +16,9 @@ from ..clock import Ahead, Now, TimeOr, monotonic
 from ..exceptions import LeaseInTransaction
 from ..models import COUNT_LIMIT, Job, State, fence_after
 from . import expiry, on_dead, settle
-from .gates.holding import Claimed, TaskFilter
+from .gates.holding import ClaimResult, TaskFilter
 
-Send = Callable[[sql.Claim], list[Job]]
+Send = Callable[[sql.ClaimQuery], list[Job]]
 # Seconds that one claim may spend on a backlog of expired jobs.
 EXPIRY_BUDGET = 10.0
 LEASE = sql.Transition(
@@ -38,7 +38,7 @@ LEASE = sql.Transition(
 )
 
 
-def lease(alias: str, claim: sql.Claim) -> list[Job]:
+def lease(alias: str, claim: sql.ClaimQuery) -> list[Job]:
     """Lease up to `claim.count` due jobs of one lane, in its order, cancelling expired ones.
 
     Raises LeaseInTransaction inside an open transaction (a test's own excepted): after a rollback
@@ -47,20 +47,20 @@ def lease(alias: str, claim: sql.Claim) -> list[Job]:
     return _lease_in_time(alias, claim, partial(_lease, alias))
 
 
-def lease_or_hold(alias: str, claim: sql.Claim, task_gates: Collection[str]) -> Claimed:
+def lease_or_hold(alias: str, claim: sql.ClaimQuery, task_gates: Collection[str]) -> ClaimResult:
     """Like `lease`, but hold back the jobs that have to wait at these keys of tasks."""
     task_filter = TaskFilter(alias, task_gates)
-    results: list[Claimed] = []
+    results: list[ClaimResult] = []
 
-    def send(claim: sql.Claim) -> list[Job]:
+    def send(claim: sql.ClaimQuery) -> list[Job]:
         results.append(task_filter.lease(claim, partial(_lease, alias)))
         return results[-1].jobs
 
     jobs = _lease_in_time(alias, claim, send)
-    return Claimed(jobs, frozenset(task for result in results for task in result.held))
+    return ClaimResult(jobs, frozenset(task for result in results for task in result.held))
 
 
-def _lease_in_time(alias: str, claim: sql.Claim, send: Send) -> list[Job]:
+def _lease_in_time(alias: str, claim: sql.ClaimQuery, send: Send) -> list[Job]:
     refuse_transaction(connections[alias])
     jobs: list[Job] = []
     began = monotonic()
@@ -78,7 +78,7 @@ def _lease_in_time(alias: str, claim: sql.Claim, send: Send) -> list[Job]:
     return jobs
 
 
-def _unexpired(alias: str, claim: sql.Claim, send: Send) -> Iterator[list[Job]]:
+def _unexpired(alias: str, claim: sql.ClaimQuery, send: Send) -> Iterator[list[Job]]:
     """Yield batches of leased jobs, claiming again to replace those that had expired."""
     default, was_swept = claim.policy.expires, False
     while True:
@@ -99,7 +99,7 @@ def _unexpired(alias: str, claim: sql.Claim, send: Send) -> Iterator[list[Job]]:
             was_swept = True
 
 
-def _lease(alias: str, claim: sql.Claim) -> list[Job]:
+def _lease(alias: str, claim: sql.ClaimQuery) -> list[Job]:
     connection = connections[alias]
     dialect = sql.dialect(connection)
     if claim.policy.on_dead is None:

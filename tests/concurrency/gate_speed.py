@@ -44,7 +44,7 @@ def median_ms(work):
 @alone
 class Speed(Quiet, TransactionTestCase):
     def test_claims(self):
-        claim = sql.Claim(sql.Lane("default", 0, 0), 1, "worker", 600)
+        claim = sql.ClaimQuery(sql.Lane("default", 0, 0), 1, "worker", 600)
         for blocked in (200, 100_000):
             QUEUE.enqueue_many(range(blocked), limit=Limit(1))
             QUEUE.enqueue_many(range(200))

@@ -21,7 +21,7 @@ def lanes():
 
 def claim(lane, count, **kinds):
     """Lease jobs of a lane."""
-    return transitions.lease(ALIAS, sql.Claim(lane, count, "plans", 60.0, **kinds))
+    return transitions.lease(ALIAS, sql.ClaimQuery(lane, count, "plans", 60.0, **kinds))
 
 
 def held(count):

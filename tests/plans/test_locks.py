@@ -32,7 +32,9 @@ REMEMBERED = 0.1
 
 def claim(lane, count):
     """Lease in the caller's transaction, which `transitions` refuses."""
-    return sql.dialect(connection).lease(connection, sql.Claim(lane, count, "locks", 60.0), LEASE)
+    return sql.dialect(connection).lease(
+        connection, sql.ClaimQuery(lane, count, "locks", 60.0), LEASE
+    )
 
 
 def rows_locked():

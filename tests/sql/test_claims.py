@@ -38,7 +38,7 @@ class ClaimCase(Fast, Quiet, TransactionTestCase):
             return [" ".join(map(str, row)) for row in cursor.fetchall()]
 
     def claim(self, worker="me"):
-        return sql.Claim(self.lane, CHUNK, worker, 30.0)
+        return sql.ClaimQuery(self.lane, CHUNK, worker, 30.0)
 
 
 @skipUnless(connection.vendor != "sqlite", "SQLite has one writer at a time")

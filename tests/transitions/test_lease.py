@@ -147,7 +147,7 @@ class LanesTests(TestCase):
 
 class KindsTests(TestCase):
     def lease(self, **kinds):
-        claim = sql.Claim(sql.Lane("default", 0, 0), 10, "me", 30.0, **kinds)
+        claim = sql.ClaimQuery(sql.Lane("default", 0, 0), 10, "me", 30.0, **kinds)
         return [job.payload for job in transitions.lease("default", claim)]
 
     def setUp(self):
@@ -173,7 +173,7 @@ class LargePayloadTests(TestCase):
     def lease(self, **options):
         # With its quotes each is as long as its size says.
         Queue().enqueue_many(["x" * (size - 2) for size in self.SIZES])
-        claim = sql.Claim(sql.Lane("default", 0, 0), 10, "me", 30.0, **options)
+        claim = sql.ClaimQuery(sql.Lane("default", 0, 0), 10, "me", 30.0, **options)
         return transitions.lease("default", claim)
 
     @skipIf(
@@ -209,7 +209,7 @@ class WindowTests(TestCase):
         since, found = None, []
         while True:
             until = dialect.mark_ahead(connection, lane, since, count)
-            claim = sql.Claim(lane, 10, "me", 30.0, payloads=False, since=since, until=until)
+            claim = sql.ClaimQuery(lane, 10, "me", 30.0, payloads=False, since=since, until=until)
             found.append([job.payload for job in transitions.lease("default", claim)])
             if until is None:
                 return found
@@ -238,7 +238,7 @@ class WindowTests(TestCase):
         end = sql.dialect(connection).mark_ahead(connection, lane, None, 3)
         alter(jobs[0], task="app.tasks.send")
         for since, found in ((end, []), (None, [0])):
-            claim = sql.Claim(lane, 10, "me", 30.0, payloads=False, since=since)
+            claim = sql.ClaimQuery(lane, 10, "me", 30.0, payloads=False, since=since)
             leased = transitions.lease("default", claim)
             self.assertEqual([job.payload for job in leased], found)
 
@@ -247,7 +247,7 @@ class LastAttemptTests(TestCase):
     """A job that would be dead after a crash is leased only if it can start at once."""
 
     def lease(self, count, free):
-        claim = sql.Claim(sql.Lane("default", 0, 0), count, "me", 30.0, free=free)
+        claim = sql.ClaimQuery(sql.Lane("default", 0, 0), count, "me", 30.0, free=free)
         return [job.payload for job in transitions.lease("default", claim)]
 
     def setUp(self):

@@ -6,7 +6,7 @@ from django.test import SimpleTestCase
 
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
-from django_nobroker.worker.claimed import ClaimedJob, Lease, Phase
+from django_nobroker.worker.claimed import ClaimedJob, LeaseState, Phase
 from django_nobroker.worker.claimed_jobs import ClaimedJobs
 from django_nobroker.worker.execution.handlers import Handler
 from tests.support.workbench import end_attempt
@@ -35,7 +35,7 @@ class ClaimedJobTests(SimpleTestCase):
         one.mark_settled()
         one.lose()
         one.mark_locked(False)
-        self.assertIs(one.lease, Lease.SETTLED)
+        self.assertIs(one.lease, LeaseState.SETTLED)
 
     def test_an_ended_job_stays_ended(self):
         one = claimed(1)
@@ -172,7 +172,9 @@ class ClaimedJobsTests(SimpleTestCase):
         for one in (older, newer):
             self.claimed_jobs.add([one])
         self.assertEqual(self.claimed_jobs.all(), [older, newer])
-        self.assertEqual((older.lease is Lease.LOST, newer.lease is Lease.LOST), (True, False))
+        self.assertEqual(
+            (older.lease is LeaseState.LOST, newer.lease is LeaseState.LOST), (True, False)
+        )
         self.claimed_jobs.remove([older])
         self.assertEqual(self.claimed_jobs.all(), [newer])
 
@@ -182,5 +184,5 @@ class ClaimedJobsTests(SimpleTestCase):
         self.assertEqual(self.claimed_jobs.mark_lapsed(), [lapsed])
         self.assertTrue(lapsed.job.lease_lost)
         # The database has not said so yet: it may be renewed after all.
-        self.assertIs(lapsed.lease, Lease.HELD)
+        self.assertIs(lapsed.lease, LeaseState.HELD)
         self.assertEqual(self.claimed_jobs.mark_lapsed(), [])

@@ -119,7 +119,7 @@ class SignOffTests(MaintenanceCase):
     def test_unanswered_lease_is_released_at_shutdown(self):
         bench, [claimed] = self.claimed(1)
         [job] = Queue().enqueue_many([1])
-        transitions.lease("default", sql.Claim(sql.Lane("default", 0, 0), 1, "bench", 30.0))
+        transitions.lease("default", sql.ClaimQuery(sql.Lane("default", 0, 0), 1, "bench", 30.0))
         bench.maintenance.sign_off()
         self.assertEqual((states(claimed.job, job), fresh(job).attempts), (["leased", "ready"], 0))
 

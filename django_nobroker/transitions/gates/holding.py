@@ -37,7 +37,7 @@ from .keys import gate_name
 CHUNK = 1000
 
 
-class Claimed(NamedTuple):
+class ClaimResult(NamedTuple):
     """The result of a claim while tasks are paused or throttled."""
 
     jobs: list[Job]
@@ -76,7 +76,9 @@ class TaskFilter:
         self._connection = connections[alias]
         self._dialect = sql.dialect(self._connection)
 
-    def lease(self, claim: sql.Claim, lease: Callable[[sql.Claim], list[Job]]) -> Claimed:
+    def lease(
+        self, claim: sql.ClaimQuery, lease: Callable[[sql.ClaimQuery], list[Job]]
+    ) -> ClaimResult:
         """Call `lease(claim)`, and hold the jobs that it must not take."""
         held: frozenset[str] = frozenset()
         while claim.count:
@@ -84,13 +86,13 @@ class TaskFilter:
                 jobs = lease(claim)
                 caught = self._jobs_to_hold(jobs)
                 if not caught:
-                    return Claimed(jobs, held)
+                    return ClaimResult(jobs, held)
                 transaction.set_rollback(True, using=self._alias)
             self._hold(claim, caught)
             held |= {job.task for job in caught}
             # Ask only for the other jobs, or a steady stream of held ones would undo every claim.
             claim = replace(claim, count=len(jobs) - len(caught), seen=None)
-        return Claimed([], held)
+        return ClaimResult([], held)
 
     def _jobs_to_hold(self, jobs: list[Job]) -> list[Job]:
         task_names = {job.task for job in jobs}
@@ -99,7 +101,7 @@ class TaskFilter:
         load_slots(self._alias, jobs)
         return [job for job in jobs if lacks_ticket(job, self._gates)]
 
-    def _hold(self, claim: sql.Claim, caught: list[Job]) -> None:
+    def _hold(self, claim: sql.ClaimQuery, caught: list[Job]) -> None:
         """Issue tickets to these jobs, to those behind them, and to those that are running."""
         jobs = Job.objects.using(self._alias)
         found = {job.id: job.task for job in caught}

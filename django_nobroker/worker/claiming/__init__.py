@@ -4,7 +4,7 @@
 
 - `lanes` says where jobs are due, and in which order to take them.
 - `paused` says which queues to leave out.
-- `leases` takes the jobs of one lane.
+- `claim_sender` takes the jobs of one lane.
 - `pace` says how long to wait when there are none. A `listener` ends that wait early.
 - `stop_conditions` says when the worker is done.
 

@@ -15,7 +15,7 @@ from django.db import connections
 from ... import sql
 from ...models import Job
 from ...sql import Lane
-from ...transitions.gates.holding import Claimed
+from ...transitions.gates.holding import ClaimResult
 from ..context import Context
 
 # A poll searches a lane in up to 10 windows of 5,000 jobs.
@@ -36,8 +36,8 @@ class LookAhead:
     def __init__(
         self,
         context: Context,
-        claim_for: Callable[[Lane, int], sql.Claim | None],
-        send: Callable[[sql.Claim], Claimed],
+        claim_for: Callable[[Lane, int], sql.ClaimQuery | None],
+        send: Callable[[sql.ClaimQuery], ClaimResult],
     ) -> None:
         self._context = context
         self._claim_for = claim_for
@@ -62,7 +62,7 @@ class LookAhead:
         """Search a lane from its start next time."""
         self._searched.pop(lane, None)
 
-    def fill(self, lane: Lane, count: int, claimed: Claimed) -> list[Job]:
+    def fill(self, lane: Lane, count: int, claimed: ClaimResult) -> list[Job]:
         """Fill the rest of a claim that has held jobs, or keep its slots from later lanes."""
         jobs = claimed.jobs
         is_searched = True
@@ -83,7 +83,7 @@ class LookAhead:
         self._polled_again.add(lane)
         raise HasHeldJobs
 
-    def _search(self, lane: Lane, count: int, claimed: Claimed) -> tuple[list[Job], bool]:
+    def _search(self, lane: Lane, count: int, claimed: ClaimResult) -> tuple[list[Job], bool]:
         """Lease from behind the jobs that are yet to be held: reading is faster than holding.
 
         Return all jobs of the claim, and whether the search has reached the end of the lane.

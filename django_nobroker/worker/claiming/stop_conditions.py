@@ -13,7 +13,7 @@ from ...models import Job, State
 from ...sql import WINDOW, Lane
 from ..context import Context
 from ..runtime.system import MEBIBYTE, resident_bytes
-from .leases import Leases
+from .claim_sender import ClaimSender
 
 logger = logging.getLogger("django_nobroker")
 
@@ -26,12 +26,12 @@ MEMORY_EVERY = 1.0
 class StopConditions:
     """Checked after every poll. Queries the database only if the worker isn't busy."""
 
-    def __init__(self, context: Context, leases: Leases) -> None:
+    def __init__(self, context: Context, sender: ClaimSender) -> None:
         self._context = context
         self._options = context.options
         self._handlers = context.handlers
         self._lanes = context.lanes
-        self._leases = leases
+        self._sender = sender
         self._began = self._busy_at = monotonic()
         self._measured_at = 0.0
         # Whether the same command starts another process when this one ends.
@@ -108,7 +108,7 @@ class StopConditions:
         return admitter.is_active and self._has_due_lane()
 
     def _has_due_lane(self) -> bool:
-        return self._leases.has_more_to_search or any(
+        return self._sender.has_more_to_search or any(
             not self._lanes.was_unclaimable(lane) for lane in self._lanes.due_within(MOMENT)
         )
 

@@ -18,7 +18,7 @@ from ...models import Step
 from ...outcomes import Snooze, Suspend
 from ...steps import Checkpoints
 from ...values.failures import members_of
-from ..claimed import ClaimedJob, Fault, Lease, Phase
+from ..claimed import ClaimedJob, Fault, LeaseState, Phase
 from .atomic import exclusive_write, lock_if_needed
 
 # Seconds for the worker's other threads to take SQLite's write lock, which is not fair.
@@ -129,7 +129,7 @@ class WorkerCheckpoints(Checkpoints):
             raise self._suspension
         if (
             claimed.was_interrupted
-            or claimed.lease is Lease.LOST
+            or claimed.lease is LeaseState.LOST
             or claimed.phase is not Phase.RUNNING
         ):
             self.suspend(0)

@@ -34,7 +34,7 @@ class Backlog(Quiet, TestCase):
         """End the running job after an hour, and return the one that is claimed next, if any."""
         bench = self.bench
         bench.finish(*bench.claimed_jobs.all(), seconds=HOUR)
-        bench.claimer.leases._sent_at -= HOUR
+        bench.claimer.sender._sent_at -= HOUR
         bench.lanes.expire_after_wait()
         return next((one.job for one in bench.claimer.claim()), None)
 

@@ -7,7 +7,7 @@ from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, sql, tasks, transitions
 from django_nobroker.models import Job
-from django_nobroker.worker.claiming import leases, task_search
+from django_nobroker.worker.claiming import claim_sender, task_search
 from tests.support.rows import alter, insert
 from tests.support.work import Quiet, fresh, states
 from tests.support.workbench import Bench, end_attempt
@@ -265,20 +265,20 @@ class BreakTests(Quiet, TransactionTestCase):
             self.bench.claimer.claim()
         self.assertEqual(states(*self.jobs), ["leased", "leased"])
         [first] = self.bench.claimed_jobs.take_new()
-        self.bench.claimer.leases.connection_lost()
+        self.bench.claimer.sender.connection_lost()
         [second] = self.bench.claimer.claim()
         self.assertEqual((first.job.id, second.job.id), tuple(job.id for job in self.jobs))
         self.assertEqual([fresh(job).attempts for job in self.jobs], [1, 1])
 
     def test_lease_committed_after_a_connection_loss_is_released(self):
         Job.objects.all().delete()
-        self.bench.claimer.leases.connection_lost()
-        with mock.patch.object(leases, "ORPHANS_EVERY", 0.0):
+        self.bench.claimer.sender.connection_lost()
+        with mock.patch.object(claim_sender, "ORPHANS_EVERY", 0.0):
             for _ in range(5):
                 self.assertEqual(self.bench.claimer.claim(), [])
             job = Queue("a", max_attempts=1).enqueue("late")
             lane = sql.Lane("a", 0, 0)
-            late = sql.Claim(lane, 1, "bench", 60.0)
+            late = sql.ClaimQuery(lane, 1, "bench", 60.0)
             self.assertEqual(transitions.lease("default", late), [job])
             self.bench.claimer.lanes.expire()
             [claimed] = self.bench.claimer.claim()
@@ -286,6 +286,6 @@ class BreakTests(Quiet, TransactionTestCase):
 
     def test_leases_of_other_workers_are_not_released(self):
         claimed = Queue("a").lease_one()
-        self.bench.claimer.leases.connection_lost()
+        self.bench.claimer.sender.connection_lost()
         self.bench.claimer.claim()
         self.assertEqual(fresh(claimed).fence, claimed.fence)

@@ -52,8 +52,8 @@ class WindowTests(Quiet, TestCase):
         self.assertEqual(bench.claimer.claim(), [])
         bench.claimer.import_handlers()
         self.assertEqual(len(bench.claimer.claim()), 5)
-        bench.claimer.leases.begin_poll()
-        self.assertEqual(bench.claimer.leases.take(LANE, 1), [])
+        bench.claimer.sender.begin_poll()
+        self.assertEqual(bench.claimer.sender.take(LANE, 1), [])
         self.assertFalse(bench.stop_conditions.has_due())
 
     @mock.patch.object(task_search, "WINDOW", 2)
@@ -86,7 +86,7 @@ class UnwindowedTests(Quiet, TestCase):
 
     def take(self):
         [lane] = self.bench.lanes.due_within(math.inf)
-        jobs = self.bench.claimer.leases.take(lane, 1)
+        jobs = self.bench.claimer.sender.take(lane, 1)
         self.bench.claimer.import_handlers()
         return [job.pk for job in jobs]
 
@@ -115,5 +115,5 @@ class UnwindowedTests(Quiet, TestCase):
         [lane] = self.bench.lanes.due_within(math.inf)
         Queue().lease()
         with CaptureQueriesContext(connection) as queries:
-            self.assertEqual(self.bench.claimer.leases.take(lane, 1), [])
+            self.assertEqual(self.bench.claimer.sender.take(lane, 1), [])
         self.assertEqual(sum("nobroker_job" in query["sql"] for query in queries), 1)

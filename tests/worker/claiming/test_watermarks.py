@@ -233,7 +233,7 @@ class ClaimTests(Quiet, TestCase):
         for one in jobs:
             alter(one, available_at="2020-01-01 00:00:00+00:00")
         mark = Watermark(datetime(2020, 1, 1, tzinfo=UTC), jobs[2].id)
-        claim = sql.Claim(Lane("default", 0, 0), 10, "tests", 60.0, since=mark)
+        claim = sql.ClaimQuery(Lane("default", 0, 0), 10, "tests", 60.0, since=mark)
         found = [one.payload for one in transitions.lease("default", claim)]
         self.assertEqual(found[-3:], [3, 4, 5])
         if connection.vendor in {"postgresql", "mysql"}:

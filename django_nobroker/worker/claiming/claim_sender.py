@@ -18,7 +18,7 @@ from ...integrations import telemetry
 from ...models import Job
 from ...policies import Policy
 from ...sql import Lane
-from ...transitions.gates.holding import Claimed
+from ...transitions.gates.holding import ClaimResult
 from ...transitions.lease import lease_or_hold
 from ...values.crashes import REPEATED_LOSSES, needs_own_turn
 from ..claimed import ClaimedJob
@@ -45,7 +45,7 @@ class NeedsFreeSlot(Exception):
     """
 
 
-class Leases:
+class ClaimSender:
     """Sends a worker's claims, on the caller's connection."""
 
     def __init__(self, context: Context) -> None:
@@ -89,7 +89,7 @@ class Leases:
             self._search.expect_payloads(lane)
         jobs, held = self._lease(lane, count)
         if held:
-            return self._look_ahead.fill(lane, count, Claimed(jobs, held))
+            return self._look_ahead.fill(lane, count, ClaimResult(jobs, held))
         self._look_ahead.forget(lane)
         if not jobs and self._search.is_unfinished(lane):
             self._is_search_unfinished = True
@@ -130,7 +130,7 @@ class Leases:
             return False
         # The scan was quick, so the start of the lane is too, and no watermark is needed.
         claim = self._claim_for(lane, room)
-        jobs, held = Claimed([]) if claim is None else self._send(replace(claim, seen=seen))
+        jobs, held = ClaimResult([]) if claim is None else self._send(replace(claim, seen=seen))
         if len(jobs) < room:
             self._lanes.expire()
             self._context.paused.expire()
@@ -138,11 +138,11 @@ class Leases:
             self._look_ahead.poll_again(lane)
         return bool(jobs)
 
-    def _lease(self, lane: Lane, count: int) -> Claimed:
+    def _lease(self, lane: Lane, count: int) -> ClaimResult:
         if lane.isolated and not self._claimed_jobs.reserve_isolated():
             raise NeedsFreeSlot
         if (claim := self._claim_for(lane, count)) is None:
-            return Claimed([])
+            return ClaimResult([])
         since, until = self._lanes.reader.watermarks[lane], None
         # Only tasks can run, which may be far apart: they are searched for piece by piece. That is
         # not worth a query in a lane that was empty until a notification named it.
@@ -164,12 +164,12 @@ class Leases:
             self._search.found_none(lane, until)
         return claimed
 
-    def _claim_for(self, lane: Lane, count: int) -> sql.Claim | None:
+    def _claim_for(self, lane: Lane, count: int) -> sql.ClaimQuery | None:
         """Return the claim of a lane's first jobs, or None if this worker can run none of them."""
         handler = self._handlers.of_queue(lane.queue)
         if handler is None and not tasks.can_run():
             return None
-        return sql.Claim(
+        return sql.ClaimQuery(
             lane,
             count,
             self._context.process.identity,
@@ -182,7 +182,7 @@ class Leases:
             traced=telemetry.is_on(),
         )
 
-    def _send(self, claim: sql.Claim) -> Claimed:
+    def _send(self, claim: sql.ClaimQuery) -> ClaimResult:
         """Lease jobs, and add them to the claimed jobs."""
         lane, self._sent_at = claim.lane, monotonic()
         handler = self._handlers.of_queue(lane.queue)
@@ -199,12 +199,12 @@ class Leases:
         self._claimed_jobs.add(claimed, isolated=lane.isolated)
         if jobs:
             self._record(lane, jobs)
-        return Claimed(jobs, held)
+        return ClaimResult(jobs, held)
 
-    def _lease_or_hold(self, claim: sql.Claim) -> Claimed:
+    def _lease_or_hold(self, claim: sql.ClaimQuery) -> ClaimResult:
         task_gates = self._context.paused.controls.task_gates
         if not task_gates:
-            return Claimed(transitions.lease(self._alias, claim))
+            return ClaimResult(transitions.lease(self._alias, claim))
         claimed = lease_or_hold(self._alias, claim, task_gates)
         if claimed.held:
             self._note_held(claim.lane)
@@ -217,7 +217,7 @@ class Leases:
         self._context.admitter.request()
         self._context.work_event.wake()
 
-    def _is_last_attempt(self, claim: sql.Claim) -> bool:
+    def _is_last_attempt(self, claim: sql.ClaimQuery) -> bool:
         connection = connections[self._alias]
         return sql.dialect(connection).is_last_attempt(connection, claim)
 
