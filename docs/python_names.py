@@ -71,7 +71,7 @@ NAMES = {
         ("data", "signals", "worker_started worker_stopped"),
     ],
     "steps": [
-        ("method", "Job", "step each sleep receive astep asleep areceive"),
+        ("method", "Job", "step remember each sleep receive astep aremember asleep areceive"),
         ("function", "", "send asend"),
     ],
     "testing": [

@@ -55,6 +55,20 @@ class ResumableMixin:
         """
         return self._get_checkpoints().step(name, function, args, kwargs)
 
+    def remember(
+        self,
+        name: str,
+        function: Callable[Params, Any],
+        /,
+        *args: Params.args,
+        **kwargs: Params.kwargs,
+    ) -> Any:
+        """Call a function outside any transaction, then store its JSON result and return it.
+
+        Later attempts get the stored result without a call. A crash before the save repeats it.
+        """
+        return self._get_checkpoints().remember(name, function, args, kwargs)
+
     def sleep(self, name: str, duration: float | timedelta) -> None:
         """Leave the handler and run it again after `duration`, when this call returns at once."""
         self._get_checkpoints().sleep(name, duration)
@@ -76,15 +90,30 @@ class ResumableMixin:
         **kwargs: Params.kwargs,
     ) -> Any:
         """Like step(), for an async handler. The function may be sync or async."""
-        return await sync_to_async(self._get_checkpoints().step)(name, function, args, kwargs)
+        return await self._run_async(self._get_checkpoints().step, name, function, args, kwargs)
+
+    async def aremember(
+        self,
+        name: str,
+        function: Callable[Params, Any],
+        /,
+        *args: Params.args,
+        **kwargs: Params.kwargs,
+    ) -> Any:
+        """Like remember(), for an async handler. Calls of async functions can run at once."""
+        return await self._get_checkpoints().aremember(name, function, args, kwargs)
 
     async def asleep(self, name: str, duration: float | timedelta) -> None:
         """Like sleep(), for an async handler."""
-        await sync_to_async(self.sleep)(name, duration)
+        await self._run_async(self.sleep, name, duration)
 
     async def areceive(self, name: str, timeout: float | timedelta | None = None) -> Any:  # noqa: ASYNC109
         """Like receive(), for an async handler."""
-        return await sync_to_async(self.receive)(name, timeout)
+        return await self._run_async(self.receive, name, timeout)
+
+    async def _run_async(self, checkpoint: Callable[..., Any], *args: Any) -> Any:
+        checkpoints = self._get_checkpoints()
+        return await checkpoints.delay_suspension(sync_to_async(checkpoint)(*args))
 
     def _get_checkpoints(self) -> Any:
         if self.checkpoints is None:

@@ -26,7 +26,7 @@ class StepQuerySet(models.QuerySet["Step"]):
 
 
 class Step(PinnedModel):
-    """How far one call of `job.step()`, `each()`, `sleep()` or `receive()` has got.
+    """How far one call of `job.step()`, `remember()`, `each()`, `sleep()` or `receive()` has got.
 
     The row of a message is created when it is delivered or asked for, whichever is first. It is
     finished once the job has received the value, or while its last wait has timed out.
@@ -67,6 +67,8 @@ class Step(PinnedModel):
 
     # The `rows_done` that is stored while a checkpoint's transaction is open.
     rows_before = 0
+    # Whether saving it resets the job's attempts and snoozes.
+    is_progress = True
 
     class Meta:
         db_table = "nobroker_step"

@@ -5,17 +5,23 @@ The handler's writes, the step and a fenced update of the job commit together or
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
+from typing import Any
 
 from django.db import IntegrityError, connections, transaction
 
 from .. import compat, sql
+from ..clock import Now
 from ..exceptions import LeaseLost, QueueError, SerializationError, StepError
 from ..models import Job, Step
+from ..output.texts import remember_secrets
 from ..transitions import messages, settle, steps
+from ..values import payloads
+from ..values.arguments import can_call
 from ..values.keys import checked_key
 
 
@@ -52,6 +58,47 @@ class BaseCheckpoints:
         self._names.add(name)
         return step
 
+    def begin_step(self, name: str, function: Any, method: str) -> Step:
+        """Like `begin`, for a step that stores the result of a function."""
+        if not can_call(function):
+            if inspect.iscoroutine(function):
+                # Python would also warn that it was never awaited.
+                function.close()
+            raise self.error(
+                f"step {name!r} requires a function: job.{method}(name, function, *args)."
+            )
+        return self.begin(name, Step.Kind.STEP)
+
+    def set_result(self, step: Step, result: Any) -> None:
+        """Finish a step with the result of its function. This doesn't save it."""
+        with self.validating():
+            step.value = payloads.encode(result, f"the result of step {step.name!r}")
+        step.finished_at = Now()
+
+    def result_of(self, step: Step) -> Any:
+        """Return the result of a finished step."""
+        value = payloads.decode(step.value or "", lambda: f"the result of {step}")
+        return remember_secrets(self.job, step.name, value)
+
+    def free_name(self, name: str) -> None:
+        """Let the handler use a name again."""
+        self._names.discard(name)
+
+    @contextmanager
+    def freeing_name_on_error(self, step: Step) -> Iterator[None]:
+        """Let the handler catch an error of the block, and try the step again."""
+        try:
+            yield
+        except BaseException:
+            self.free_name(step.name)
+            raise
+
+    def has_reached_stored_steps(self) -> bool:
+        """Return whether this run has used the name of every result that is stored."""
+        unreached = self.stored.keys() - self._names
+        # A message can arrive before the handler asks for it.
+        return all(self.stored[name].kind != Step.Kind.STEP for name in unreached)
+
     def _name_taken(self, name: str) -> StepError:
         return self.error(
             f"the name {name!r} is used twice. Give each step, loop, sleep and message of a job "
@@ -65,7 +112,7 @@ class BaseCheckpoints:
         try:
             with self.atomic():
                 # Before the handler's own hooks, which may raise.
-                transaction.on_commit(self._reset_counts, using=self.alias)
+                transaction.on_commit(partial(self._reset_counts, step), using=self.alias)
                 connection = connections[self.alias]
                 with sql.dialect(connection).same_transaction(connection):
                     yield
@@ -83,10 +130,12 @@ class BaseCheckpoints:
                 self.lost()
             raise
         # A TestCase runs no hooks.
-        self._reset_counts()
+        self._reset_counts(step)
 
-    def _reset_counts(self) -> None:
-        self.job.attempts, self.job.snoozes = 1, 0
+    def _reset_counts(self, step: Step) -> None:
+        if step.is_progress:
+            self.job.attempts = 1
+            self.job.snoozes = 0
 
     def error(self, message: str) -> StepError:
         """Return the error for a mistake in the handler."""

@@ -17,14 +17,14 @@ from ..interrupts import interruptible
 from ..models import Step
 from ..output.texts import remember_secrets
 from ..values import payloads
-from ..values.arguments import CENTURY, can_call, seconds_of, whole_number
-from .base import BaseCheckpoints
+from ..values.arguments import CENTURY, seconds_of, whole_number
 from .keyset import Keyset
 from .loops import Loop
 from .positions import Positions
+from .remembered import RememberedCalls
 
 
-class Checkpoints(BaseCheckpoints):
+class Checkpoints(RememberedCalls):
     """Runs the steps of a leased job. A worker's subclass can also suspend the job."""
 
     def each(self, rows: Any, chunk_size: int, name: str | None) -> Loop[Any]:
@@ -50,24 +50,15 @@ class Checkpoints(BaseCheckpoints):
         kwargs: Mapping[str, Any],
     ) -> Any:
         """See `Job.step`."""
-        if not can_call(function):
-            raise self.error(f"step {name!r} requires a function: job.step(name, function, *args).")
-        step = self.begin(name, Step.Kind.STEP)
+        step = self.begin_step(name, function, "step")
         if step.finished_at is None:
             call = async_to_sync(function) if iscoroutinefunction(function) else function
             with self.transaction(step):
-                try:
+                with self.freeing_name_on_error(step):
                     result = interruptible(partial(call, *args, **kwargs))
-                except BaseException:
-                    # The handler may catch this and try the step again.
-                    self._names.remove(name)
-                    raise
-                with self.validating():
-                    step.value = payloads.encode(result, f"the result of step {name!r}")
-                step.finished_at = Now()
+                self.set_result(step, result)
             self.committed()
-        value = payloads.decode(step.value, lambda: f"the result of {step}")
-        return remember_secrets(self.job, name, value)
+        return self.result_of(step)
 
     def sleep(self, name: str, duration: float | timedelta) -> None:
         """See `Job.sleep`."""
@@ -97,7 +88,7 @@ class Checkpoints(BaseCheckpoints):
             self._wait(step, seconds)
         if self._timeouts[name] < step.rows_done:
             self._timeouts[name] += 1
-            self._names.remove(name)
+            self.free_name(name)
             self.stored[name] = step
             raise MessageTimeout(
                 f"{self.job} did not receive the message {name!r} in time. To handle this in the "

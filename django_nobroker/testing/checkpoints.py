@@ -32,6 +32,9 @@ class ImmediateCheckpoints(Checkpoints):
         if step.kind == Step.Kind.SLEEP:
             saved.finished_at = timezone.now()
 
+    def before_call(self) -> None:
+        """Do nothing, because there is no lease to lose."""
+
     def lock_message(self, step: Step) -> datetime:
         step.value = self._steps.get(step.name, step).value
         return datetime.now(UTC)

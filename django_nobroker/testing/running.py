@@ -153,7 +153,12 @@ def run_interrupted(
 
     class Interrupting(WorkerCheckpoints):
         def committed(self, **kwargs: Any) -> None:
-            self.suspend(0)
+            # Interrupting a remembered call from within would repeat it.
+            if not self.is_in_call:
+                self.suspend(0)
+
+        def remembered(self) -> None:
+            self.committed()
 
         def suspend(self, seconds: float, message: str | None = None) -> None:
             if message is not None:

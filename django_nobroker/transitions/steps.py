@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
+from typing import Any
 
 from django.db import IntegrityError, connections, transaction
 from django.db.models import Exists, FloatField, OuterRef, TextField
@@ -45,6 +46,12 @@ CHECKPOINT = sql.Transition(
     },
     {"seconds": "float", "progress": "float", "note": "text"},
 )
+# For a step that is not progress.
+RENEWAL = sql.Transition(
+    "checkpoint_renewal",
+    lambda given: {"lease_expires_at": Ahead(given("seconds"))},
+    {"seconds": "float"},
+)
 
 
 def save(alias: str, job: Job, step: Step, lease: float) -> None:
@@ -58,16 +65,20 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
     report = (step.rows_done / step.rows_total, step.name) if step.rows_total else None
     if report:
         reporting.supersede(job, report)
-    rows = [(job.id, job.lease_fence, lease, *(report or (None, None)))]
-    move = partial(sql.dialect(connection).move, connection, rows=rows)
+    transition = RENEWAL
+    row: tuple[Any, ...] = (job.id, job.lease_fence, lease)
+    if step.is_progress:
+        transition = CHECKPOINT
+        row += report or (None, None)
+    move = partial(sql.dialect(connection).move, connection, rows=[row])
 
     def renew() -> None:
-        if not move(CHECKPOINT):
+        if not move(transition):
             raise settle.lease_lost(alias, job)
 
     if step.kind not in (Step.Kind.STEP, Step.Kind.EACH) or not _can_skip(alias):
         renew()
-    elif not _try_to_renew(alias, job, partial(move, skipping(CHECKPOINT)), renew):
+    elif not _try_to_renew(alias, job, partial(move, skipping(transition)), renew):
         transaction.on_commit(renew, using=alias)
         joining.postpone_new_members(alias, job)
     _write(alias, step, job.lease_fence)

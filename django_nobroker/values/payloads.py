@@ -96,6 +96,8 @@ def instead_of(value: Any) -> str:
     for types, advice in _INSTEAD:
         if isinstance(value, types):
             return advice
+    if hasattr(type(value), "model_dump"):
+        return 'convert it with model_dump(mode="json")'
     if is_dataclass(value) and not isinstance(value, type):
         return "convert it with dataclasses.asdict()"
     return "use strings, numbers, booleans, None, lists and dictionaries"

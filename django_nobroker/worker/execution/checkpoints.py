@@ -75,8 +75,8 @@ class WorkerCheckpoints(Checkpoints):
     def atomic(self) -> Iterator[None]:
         claimed, connection = self._claimed, connections[self.alias]
         # Not in save(), which must record work that was finished late.
-        if (scope := claimed.scope) is not None and not claimed.handler.is_async:
-            scope.runner.raise_pending()
+        if not self.is_in_call:
+            self._raise_pending()
         try:
             with exclusive_write(self.alias), transaction.atomic(using=self.alias):
                 self._suspend_if_over()
@@ -116,16 +116,31 @@ class WorkerCheckpoints(Checkpoints):
         if has_more_rows and self._claimed.gives_way:
             self.suspend(0)
         # After an early exit the handler may be returning a value that only this attempt knows.
-        if self.job.stopping and not is_early_exit:
-            self.suspend(0)
+        if not is_early_exit:
+            self._suspend_if_stopping()
+
+    def before_call(self) -> None:
+        self._raise_pending()
+        self._suspend_if_over()
+        self._suspend_if_stopping()
+        super().before_call()
 
     def suspend(self, seconds: float, message: str | None = None) -> None:
         self._suspension = Suspend(seconds, message)
         raise self._suspension
 
+    def _raise_pending(self) -> None:
+        claimed = self._claimed
+        if claimed.scope is not None and not claimed.handler.is_async:
+            claimed.scope.runner.raise_pending()
+
+    def _suspend_if_stopping(self) -> None:
+        if self.job.stopping and not self.is_in_call:
+            self.suspend(0)
+
     def _suspend_if_over(self) -> None:
         claimed = self._claimed
-        if self._suspension is not None:
+        if self._suspension is not None and not self.is_in_call:
             raise self._suspension
         if (
             claimed.was_interrupted
