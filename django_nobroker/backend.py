@@ -22,8 +22,17 @@ from . import conf
 from .exceptions import QueueError, would_block
 from .policies import policy_of
 from .reconnecting import closes_broken_connections
-from .tasks import INSTALL_BACKPORT, SUPPORTED, calls, forwarding, typed, why_unfindable
+from .tasks import (
+    INSTALL_BACKPORT,
+    SUPPORTED,
+    calls,
+    forwarding,
+    typed,
+    why_bypassed,
+    why_unfindable,
+)
 from .tasks.signals import is_logged, is_received
+from .values.ignored import warn
 from .values.keys import whole_number_in
 
 if TYPE_CHECKING:
@@ -171,6 +180,8 @@ class NobrokerBackend(BaseTaskBackend):
         self.validate_task(task)
         if reason := why_unfindable(task):
             raise InvalidTask(reason)
+        if warning := why_bypassed(task):
+            warn(warning)
         return task_options(task)
 
     @closes_broken_connections

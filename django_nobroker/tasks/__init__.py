@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 import django
@@ -40,6 +40,7 @@ __all__ = [
     "is_path",
     "loading_if_unknown",
     "signature_of",
+    "why_bypassed",
     "why_unfindable",
 ]
 
@@ -78,30 +79,6 @@ def find(path: str) -> Task[..., Any]:
     Raises UnknownTask if the path cannot be imported, whatever its module raises, and NotATask if
     it is something else. The standard library has no tasks, and is never imported for a job.
     """
-    try:
-        return _find(path)
-    except UnknownTask:
-        if (load := _loader.get()) is None:
-            raise
-    _loader.set(None)
-    load()
-    return _find(path)
-
-
-@contextmanager
-def loading_if_unknown(load: Callable[[], None]) -> Iterator[None]:
-    """Within the block, call `load` when the first task cannot be imported, and then try again.
-
-    An import cycle may only work in the order in which the site and its workers import it.
-    """
-    token = _loader.set(load)
-    try:
-        yield
-    finally:
-        _loader.reset(token)
-
-
-def _find(path: str) -> Task[..., Any]:
     if not SUPPORTED:
         raise UnknownTask(f"The task {path:.200} cannot run here. {INSTALL_BACKPORT}")
     from .framework import Task
@@ -114,7 +91,7 @@ def _find(path: str) -> Task[..., Any]:
     try:
         if module not in sys.modules:
             importlib.invalidate_caches()
-        found = vars(importlib.import_module(module))
+        found = vars(_import(module))
     except BaseException as error:
         # Even SystemExit: it must not end the worker.
         said = Failure.of(error).message.rstrip(".")
@@ -130,6 +107,34 @@ def _find(path: str) -> Task[..., Any]:
             f"{path:.200} is a {kind:.100}, not a Task. Decorate the function with Django's @task."
         )
     return task
+
+
+@contextmanager
+def loading_if_unknown(load: Callable[[], None]) -> Iterator[None]:
+    """Within the block, call `load` when a task's module first fails to import, and try again.
+
+    An import cycle may only work in the order in which the site and its workers import it.
+    """
+    token = _loader.set(load)
+    try:
+        yield
+    finally:
+        _loader.reset(token)
+
+
+def _import(module: str) -> ModuleType:
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError:
+        # No order of imports brings back a module that was removed.
+        raise
+    except Exception:
+        load = _loader.get()
+        if load is None:
+            raise
+    _loader.set(None)
+    load()
+    return importlib.import_module(module)
 
 
 def find_or_none(path: str) -> Task[..., Any] | None:
@@ -179,19 +184,27 @@ def why_unfindable(task: Task[..., Any]) -> str | None:
             f"{task.module_path} refers to a plain function, not a task. Decorate the function "
             f"with @task, or assign the task to the same name: {name} = task({name})."
         )
-    original = if_imported(task.module_path)
-    if original is not None and _wraps(task.func, original.func):
-        return (
-            f"This task wraps the function of {task.module_path} and has copied its name, so "
-            "workers would run that task instead. Define a function with a name of its own, and "
-            f"call {name}.call() from it."
-        )
     if there is None and task.func.__globals__.get("__name__") == module:
         return (
             f"Workers cannot find {task.module_path}: its module does not define that name. "
             "Define the task in a file that workers can import."
         )
     return None
+
+
+def why_bypassed(task: Task[..., Any]) -> str | None:
+    """Return a warning if workers would run another task, whose function this one wraps.
+
+    It is no error: libraries wrap a task's function in a copy, for example to monitor it.
+    """
+    original = if_imported(task.module_path)
+    if original is None or not _wraps(task.func, original.func):
+        return None
+    return (
+        f"This task wraps the function of {task.module_path} and has copied its name, so workers "
+        "run that task without the wrapper. If they need the wrapper, give it a name of its own, "
+        f"and call {original.name}.call() from it."
+    )
 
 
 def _wraps(wrapper: Callable[..., Any], function: Callable[..., Any]) -> bool:

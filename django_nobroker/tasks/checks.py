@@ -17,7 +17,7 @@ from .. import conf, policies
 from ..exceptions import QueueError
 from ..gates import Gates, Limit, Rate
 from ..values.arguments import seconds_of
-from . import SUPPORTED, typed, why_unfindable
+from . import SUPPORTED, typed, why_bypassed, why_unfindable
 from .backends import is_ours
 from .calls import check_arguments
 
@@ -97,6 +97,8 @@ def _check_hook(name: str, hook: Task[..., Any]) -> Iterator[CheckMessage]:
             hint="It is called with one argument, the integer id of the dead job.",
             id="nobroker.E051",
         )
+    elif warning := why_bypassed(hook):
+        yield Warning(f"The on_dead task of {name}: {warning}", id="nobroker.W052")
 
 
 def _check_queue(name: str, queue: str) -> Iterator[CheckMessage]:

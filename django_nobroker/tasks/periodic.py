@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from functools import cache, cached_property
 from typing import Any
 
@@ -21,6 +21,7 @@ from ..integrations import adapters
 from ..models import Schedule
 from ..values import payloads
 from ..values.arguments import checked_expires, whole_number
+from ..values.ignored import warn
 from ..values.recurrence import (
     checked_cron,
     checked_every,
@@ -36,6 +37,7 @@ from . import (
     find_or_none,
     forwarding,
     typed,
+    why_bypassed,
     why_unfindable,
 )
 from .backends import database_of
@@ -186,11 +188,13 @@ def defined_in_code(name: str, task: Any, options: Mapping[str, Any]) -> tuple[s
     if hasattr(task, "module_path"):
         if reason := why_unfindable(task):
             raise QueueError(f"{where}: {reason}")
-        if find_or_none(task.module_path) not in (None, task) or getattr(task, "gates", None):
+        if _has_own_options(task):
             raise QueueError(
                 f"{where} cannot store the options of using(). Pass the task itself, and give "
                 "queue, priority or expires to schedule()."
             )
+        if bypassed := why_bypassed(task):
+            warn(f"{where}: {bypassed}")
         task = task.module_path
     warnings: list[CheckMessage] = []
     columns = _checked_entry(
@@ -200,6 +204,19 @@ def defined_in_code(name: str, task: Any, options: Mapping[str, Any]) -> tuple[s
         if not warning.is_silenced():
             raise QueueError(f"{warning.msg} To allow this, silence the check {warning.id}.")
     return _database_of(columns["task"]), columns
+
+
+def _has_own_options(task: Any) -> bool:
+    """Return whether a task differs from the one at its path, other than by a wrapper."""
+    if getattr(task, "gates", None):
+        return True
+    original = find_or_none(task.module_path)
+    if original is None:
+        return False
+    if not why_bypassed(task):
+        return bool(task != original)
+    names = [field.name for field in fields(original) if field.name != "func"]
+    return any(getattr(task, name, None) != getattr(original, name) for name in names)
 
 
 def free_name(name: Any) -> str:

@@ -2,7 +2,7 @@
 
 from unittest import skipUnless
 
-from django.db import DatabaseError, OperationalError, connection
+from django.db import DatabaseError, OperationalError, ProgrammingError, connection
 from django.test import SimpleTestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue, policy, sql
@@ -91,3 +91,15 @@ class PyMySQLTests(SimpleTestCase):
         error = OperationalError(1054, "Unknown column 'subject'")
         error.__cause__ = type("Cause", (Exception,), {"sqlstate": "42S22"})()
         self.assertTrue(migrating.is_missing_table_or_column(error))
+
+
+class ConnectorTests(SimpleTestCase):
+    def test_limit_of_an_account_is_a_refusal_although_it_is_a_programming_error(self):
+        text = "User 'site' has exceeded the 'max_user_connections' resource"
+        for code, expected in ((1226, True), (1203, True), (1064, False)):
+            with self.subTest(code):
+                self.assertIs(sql.is_refusal(ProgrammingError(code, text, "42000")), expected)
+
+    def test_limit_on_queries_is_no_refusal(self):
+        text = "User 'site' has exceeded the 'max_questions' resource"
+        self.assertFalse(sql.is_refusal(ProgrammingError(1226, text, "42000")))

@@ -20,6 +20,7 @@ from tests.task_samples import add
 
 MODULE = f"""
 from uuid import UUID
+from django.db import transaction
 from {FRAMEWORK} import task
 from django_nobroker import Limit, Rate, policy
 
@@ -102,6 +103,11 @@ class PolicyCheckTests(SimpleTestCase):
         self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")
         self.assertRegex(self.check("on_dead=print"), "E052.*Decorate the function with @task")
         self.assertIn("W050", self.check("on_dead='checked.tasks.takes_one'"))
+
+    def test_hook_that_wraps_another_task_is_only_a_warning(self):
+        found = self.check("on_dead=task(transaction.atomic(takes_one.func))")
+        self.assertRegex(found, "W052.*without the wrapper")
+        self.assertNotIn("E051", found)
 
 
 @tag("any-database")

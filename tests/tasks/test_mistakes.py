@@ -12,10 +12,10 @@ from django.db import transaction
 from django.template import Context, Template
 from django.test import TestCase
 
-from django_nobroker import Job, Worker, policy, task
-from django_nobroker.exceptions import HandlerNotFound
+from django_nobroker import Job, Worker, policy, schedule, task
+from django_nobroker.exceptions import HandlerNotFound, QueueError
+from django_nobroker.models import Schedule
 from django_nobroker.policies import ATTRIBUTE, policy_of
-from django_nobroker.tasks.framework import InvalidTask
 from tests.task_samples import add
 
 
@@ -74,12 +74,20 @@ def send_reminders(dry_run=False):
 
 
 class SecondTaskTests(TestCase):
-    def test_task_that_wraps_the_function_of_another_is_refused(self):
+    def test_task_that_wraps_the_function_of_another_is_enqueued_with_a_warning(self):
         once = as_dry_run(send_invoices.func)
         for wrapper in (once, transaction.atomic(once)):
-            with self.assertRaisesMessage(InvalidTask, "workers would run that task instead"):
+            with self.assertWarnsMessage(RuntimeWarning, "run that task without the wrapper"):
                 task(wrapper).enqueue()
-        self.assertFalse(Job.objects.exists())
+        self.assertEqual(Job.objects.filter(task=send_invoices).count(), 2)
+
+    def test_task_that_wraps_the_function_of_another_is_scheduled_with_a_warning(self):
+        monitored = task(as_dry_run(send_invoices.func))
+        with self.assertWarnsMessage(RuntimeWarning, "run that task without the wrapper"):
+            schedule("invoices", monitored, every=60)
+        self.assertEqual(Schedule.objects.get().task, send_invoices.module_path)
+        with self.assertRaisesMessage(QueueError, "cannot store the options of using()"):
+            schedule("invoices", monitored.using(priority=5), every=60)
 
     def test_decorated_function_and_second_task_of_the_same_function_are_accepted(self):
         send_reminders.enqueue()

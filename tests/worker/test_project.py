@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 import sys
 import tempfile
 from importlib import import_module
@@ -127,6 +128,23 @@ class ProjectTests(TransactionTestCase):
         self.append("urls", "print('URLconf imported')\n")
         command = ("-m", "django", "nobroker", "enqueue", "--task=site_app.tasks.look")
         self.assertNotIn("URLconf imported", finish(spawn(*command, env=self.env)))
+
+    def test_command_does_not_import_the_urlconf_for_a_task_that_was_removed(self):
+        self.append("urls", "print('URLconf imported')\n")
+        self.append("broken", "print('Loading')\nraise ValueError\n")
+        Queue().enqueue_many([{}, {}])
+        Job.objects.update(task="site_app.tasks.removed", backend="default")
+        Job.objects.filter(pk=Job.objects.first().pk).update(task="site_app.removed.look")
+        command = ("-m", "django", "nobroker", "list", "--json")
+        self.assertEqual(len(json.loads(finish(spawn(*command, env=self.env)))), 2)
+
+        # A module that fails does load the project. What they print is no part of the JSON.
+        Job.objects.update(task="site_app.broken.look")
+        ran = subprocess.run(
+            [sys.executable, *command], env=self.env, capture_output=True, text=True, check=True
+        )
+        self.assertEqual(len(json.loads(ran.stdout)), 2)
+        self.assertIn("URLconf imported", ran.stderr)
 
     def add_template_library(self, source):
         (self.app / "templatetags").mkdir()

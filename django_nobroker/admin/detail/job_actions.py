@@ -1,8 +1,8 @@
 """Actions on a single job, from its page.
 
 POST only. The job must still be in the state that the user saw: someone who cancels a waiting job
-may not want to cancel a running one. Nor may it have run or ended since, even if it is back in that
-state: a second retry would repeat its work.
+may not want to cancel a running one. For most actions, it may not have run or ended since either,
+even if it is back in that state: a second retry would repeat its work.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
 from ...exceptions import NobrokerError
-from ...models import Job, State, WorkerProcess
+from ...models import Job, JobQuerySet, State, WorkerProcess
 from ...reports.access import may
 from ...reports.jobs import steps
 from ...reports.jobs.states import status_of
@@ -73,6 +73,20 @@ def _is_stale(request: HttpRequest, job: Job) -> bool:
     return any(request.POST.get(name, value) != value for name, value in seen_fields(job).items())
 
 
+def _still_applies(request: HttpRequest, job: Job, operation: Operation) -> bool:
+    if job.state not in operation.states:
+        return False
+    if operation.for_any_run:
+        return request.POST.get("state", job.state) == job.state
+    return not _is_stale(request, job)
+
+
+def _if_unchanged(job: Job, operation: Operation) -> JobQuerySet:
+    """Return the job as a queryset, which is empty once the operation no longer applies."""
+    jobs = Job.objects.using(job._state.db).filter(pk=job.pk, state=job.state)
+    return jobs if operation.for_any_run else jobs.filter(fence=job.fence)
+
+
 def _may_still_run(job: Job) -> bool:
     if not job.leased_by or termination.request_of(job):
         return False
@@ -97,19 +111,16 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
     job = page.find(request, str(pk))
     if job is None:
         return page.missing(request, pk)
-    must_ask = operation.loses and "confirmed" not in request.POST
-    # The page of a job that keeps snoozing or retrying is always stale, but must offer Cancel.
-    asks_anyway = must_ask and operation is CANCEL and request.POST.get("state") == job.state
-    if (_is_stale(request, job) and not asks_anyway) or job.state not in operation.states:
+    if not _still_applies(request, job, operation):
         return _refused(page, request, job, operation)
-    if must_ask:
+    if operation.loses and "confirmed" not in request.POST:
         return _question(page, request, job, operation)
     form = operation.form(request.POST)
     if not form.is_valid():
         for errors in form.errors.values():
             messages.error(request, " ".join(map(str, errors)))
         return redirect(page.address_of(request, "change", pk))
-    jobs = Job.objects.using(job._state.db).filter(pk=pk, state=job.state, fence=job.fence)
+    jobs = _if_unchanged(job, operation)
     note = operation.note(jobs)
     try:
         if not operation.do(request, jobs, form.cleaned_data).changed:
@@ -130,7 +141,7 @@ def _question(
     if _is_stale(request, job):
         text = _("Nothing was done yet. Job %s ran or was retried in the meantime.")
         messages.warning(request, text % cells.job_name(job))
-    seen = {"state": job.state} if operation is CANCEL else seen_fields(job)
+    seen = {"state": job.state} if operation.for_any_run else seen_fields(job)
     context = {
         **operation.asked(1),
         "title": title(job),
