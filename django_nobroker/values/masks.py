@@ -78,10 +78,15 @@ def compared(
     return _replaced(edited, keys, masked, positions)
 
 
-def secrets_in(value: Any, keys: Sequence[str], positions: Container[int] = ()) -> list[Any]:
-    """Return the secrets of a JSON value, in the order in which `mask` numbers them."""
+def secrets_in(
+    value: Any, keys: Sequence[str], positions: Container[int] = (), *, with_counts: bool = False
+) -> list[Any]:
+    """Return the secrets of a JSON value, in the order in which `mask` numbers them.
+
+    `with_counts` adds the numbers of tokens, which `mask` shows.
+    """
     found: list[Any] = []
-    _replaced(value, keys, found.append, positions)
+    _replaced(value, keys, found.append, positions, with_counts=with_counts)
     return found
 
 
@@ -90,12 +95,22 @@ def marked(edited: Any, keys: Sequence[str], mark: str, positions: Container[int
     return _replaced(edited, keys, lambda value: value if _is_mask(value) else mark, positions)
 
 
+def is_masked(key: str, value: Any, keys: Sequence[str]) -> bool:
+    """Return whether a key makes its value secret. A count such as max_tokens=500 isn't."""
+    if type(value) is int and credentials.plain_key(key).endswith("tokens"):
+        # Another word may still match, as in secret_tokens.
+        return is_secret(key, [word for word in keys if word != "token"])
+    return is_secret(key, keys)
+
+
 def _replaced(
     value: Any,
     keys: Sequence[str],
     replace: Callable[[Any], Any],
     positions: Container[int] = (),
     rewrite: Callable[[str], str] | None = None,
+    *,
+    with_counts: bool = False,
 ) -> Any:
     """Return a copy of a JSON value with `replace` applied to each secret, in document order.
 
@@ -117,9 +132,9 @@ def _replaced(
         elif isinstance(item, dict):
             parent[place] = copy = item.copy()
             value_key = _secret_value_key(item, keys)
-            stack += [
-                (copy, key, key == value_key or is_secret(key, keys)) for key in reversed(item)
-            ]
+            for key in reversed(item):
+                hides = is_secret(key, keys) if with_counts else is_masked(key, item[key], keys)
+                stack.append((copy, key, hides or key == value_key))
         elif isinstance(item, list):
             parent[place] = items = item.copy()
             hidden = positions if item is args else ()

@@ -56,6 +56,8 @@ class NameTests(SimpleTestCase):
             ("shop {shop}", {"shop": 7}, "shop 7"),
             ("{filters}", {"filters": {"b": 1, "a": [2]}}, '{"a": [2], "b": 1}'),
             ("{token}", {"token": VALUE}, "76e306d586c4459acc05d9e7bd13bd72"),
+            ("{max_tokens}", {"max_tokens": 500}, "0604cd3138feed202ef293e062da2f47"),
+            ("{options}", {"options": {"max_tokens": 500}}, "975e10f93909b59a0ec179a6ef74a70d"),
             ("erp {db_pass}", {"db_pass": VALUE}, "erp 76e306d586c4459acc05d9e7bd13bd72"),
             ("{url}", {"url": f"{URL}?appid={VALUE}"}, f"{URL}?appid={VALUE}"),
             ("{url}", {"url": f"{URL}?app_key=1"}, "3586f72b1b407a04e3882be1872db346"),

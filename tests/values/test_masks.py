@@ -70,6 +70,25 @@ class UnmaskTests(SimpleTestCase):
                 unmask(edited, PAYLOAD, SECRET_KEYS)
 
 
+class TokenCountTests(SimpleTestCase):
+    def test_numbers_of_tokens_are_shown(self):
+        usage = {"max_tokens": 500, "usage": {"promptTokens": 0}, "tokens": 7}
+        self.assertEqual(mask(usage, SECRET_KEYS), usage)
+
+    def test_other_values_and_keys_stay_masked(self):
+        for key, value in [
+            ("access_tokens", "abc"),
+            ("backup_tokens", [402817]),
+            ("secret_tokens", 730154),
+            ("token", 730154),
+            ("tokens_key", 730154),
+        ]:
+            self.assertEqual(mask({key: value}, SECRET_KEYS), {key: f"{MASK} 1"})
+
+    def test_project_can_list_a_count_as_secret(self):
+        self.assertEqual(mask({"tokens": 5}, ("token", "tokens")), {"tokens": f"{MASK} 1"})
+
+
 class ChangeTests(SimpleTestCase):
     """An edit shows that a secret has changed, but not its value."""
 
