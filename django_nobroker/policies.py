@@ -144,6 +144,7 @@ class PolicyOptions(TypedDict, total=False):
     forward_to: str | None
     on_dead: Task[..., Any] | str | None
     typed: bool
+    pydantic: bool
     expires: Expires | None
     limit: Limits
     rate: Rates
@@ -196,6 +197,8 @@ class Policy:
     on_dead: Task[..., Any] | str | None = None
     # Whether a task's arguments are converted according to their annotations.
     typed: bool = False
+    # Whether Pydantic converts them, and the return value too. It implies `typed`.
+    pydantic: bool = False
     # When a job that has not started is cancelled: seconds after its enqueue, or a time.
     expires: float | datetime | None = None
     gates: Gates | None = None
@@ -253,6 +256,7 @@ def policy(**options: Unpack[PolicyOptions]) -> Callable[[Handler], Handler]:
 
     `on_dead` is a task or the name of a queue, which gets one job with the id of each job that
     dies. With `typed`, a task takes the UUIDs, times, decimals and enums that its annotations name.
+    With `pydantic`, it takes and returns whatever Pydantic can convert.
     A job that has not started by `expires`, a duration or a datetime, is cancelled.
 
     `limit`, `rate`, `unique` and `ordered` decide when the jobs of a task may start.
@@ -320,6 +324,7 @@ def refuse_unknown(what: str, given: Iterable[str], known: Sequence[str]) -> Non
 
 def _checked(options: Mapping[str, Any]) -> Policy:
     get = options.get
+    pydantic = _checked_flag(get("pydantic", False), "pydantic")
     return Policy(
         max_attempts=checked_attempts(get("max_attempts")),
         backoff=None if get("backoff") is None else checked_backoff(get("backoff"), "backoff"),
@@ -329,7 +334,8 @@ def _checked(options: Mapping[str, Any]) -> Policy:
         timeout=checked_limit(get("timeout"), "timeout"),
         forward_to=_checked_alias(get("forward_to")),
         on_dead=_checked_hook(get("on_dead")),
-        typed=_checked_flag(get("typed", False), "typed"),
+        typed=_checked_flag(get("typed", False), "typed") or pydantic,
+        pydantic=pydantic,
         expires=checked_expires(get("expires")),
         gates=combine(None, {name: get(name) for name in ("limit", "rate", "unique", "ordered")}),
         given=options,

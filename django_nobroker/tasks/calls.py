@@ -206,6 +206,8 @@ def _plain(value: Any, where: str) -> Any:
                 ". With @task(typed=True), you can instead name the type in the parameter's "
                 f"annotation, as in {name} or dict[str, {name}]"
             )
+        elif typed.is_model(type(refused)):
+            advice += ". With @task(pydantic=True), you can instead annotate the parameter"
         raise type(error)(f"{error} in {place or 'the value'}; {advice}.") from None
 
 

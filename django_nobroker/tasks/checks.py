@@ -38,7 +38,7 @@ def check_policies(**kwargs: Any) -> list[CheckMessage]:
         name = f"{function.__module__}.{function.__qualname__}"
         gates[name] = policy.gates
         if policy.typed:
-            found += _check_typed(name, task)
+            found += _check_typed(name, task, policy)
         if isinstance(policy.on_dead, str):
             found += _check_queue(name, policy.on_dead)
         elif policy.on_dead is not None:
@@ -73,16 +73,30 @@ def _functions() -> Iterator[tuple[Any, Task[..., Any] | None]]:
                 yield value.func, value
 
 
-def _check_typed(name: str, task: Task[..., Any] | None) -> Iterator[CheckMessage]:
+def _check_typed(
+    name: str, task: Task[..., Any] | None, policy: policies.Policy
+) -> Iterator[CheckMessage]:
     if task is None:
-        hint = "Add @task, or remove typed: a handler receives its payload as plain JSON."
-        yield Error(f"{name} has typed=True, but is not a task.", hint=hint, id="nobroker.E050")
+        option = "pydantic" if policy.pydantic else "typed"
+        hint = f"Add @task, or remove {option}: a handler receives its payload as plain JSON."
+        yield Error(f"{name} has {option}=True, but is not a task.", hint=hint, id="nobroker.E050")
         return
     try:
         typed.parameters(task.func, task.takes_context)
     except QueueError as error:
         hint = "Annotations are read at run time: import their types outside `if TYPE_CHECKING`."
-        yield Error(str(error), hint=hint, id="nobroker.E050")
+        is_hint_apt = not isinstance(error.__cause__, ImportError)
+        yield Error(str(error), hint=hint if is_hint_apt else None, id="nobroker.E050")
+        return
+    if policy.pydantic:
+        return
+    for parameter, model in typed.unconverted_models(task).items():
+        yield Warning(
+            f"{name} has typed=True, so its parameter {parameter!r} receives a dictionary "
+            f"instead of a {model.__name__}.",
+            hint="Use pydantic=True instead, or annotate the parameter as a dict.",
+            id="nobroker.W053",
+        )
 
 
 def _check_hook(name: str, hook: Task[..., Any]) -> Iterator[CheckMessage]:

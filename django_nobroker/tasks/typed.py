@@ -1,4 +1,4 @@
-"""Converts the arguments of a task with `@policy(typed=True)` to JSON values and back.
+"""Converts the arguments of a task with `typed=True` or `pydantic=True` to JSON values and back.
 
 The types come from the function's annotations. Nothing in a row can choose one.
 """
@@ -10,6 +10,7 @@ import re
 import sys
 from collections import abc
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from enum import Enum
@@ -77,8 +78,46 @@ def load(task: Task[..., Any], args: Iterable[Any], kwargs: Mapping[str, Any]) -
     try:
         return _convert(task, args, kwargs, lambda codec: codec.load)
     except SerializationError as error:
+        if policy_of(task.func).pydantic:
+            # The job is postponed, so there is nothing to retry.
+            raise
         advice = "Correct the job's payload or the annotation, then retry the job."
         raise SerializationError(f"{error} {advice}") from None
+
+
+def dump_result(task: Task[..., Any], value: Any) -> Any:
+    """Return a task's return value as it is stored, or raise SerializationError."""
+    codec = _result_codec(task.func) if policy_of(task.func).pydantic else None
+    if codec is None:
+        return value
+    try:
+        return codec.dump(value)
+    except SerializationError as error:
+        raise SerializationError(
+            f"{task.module_path}: the return value {error}. The task has done its work; a retry "
+            "would run it again."
+        ) from None
+
+
+def unconverted_models(task: Task[..., Any]) -> dict[str, type]:
+    """Return the Pydantic models and dataclasses that `typed=True` ignores, by parameter."""
+    function = inspect.unwrap(task.func)
+    names = [name for name, _ in parameters(task.func, task.takes_context).values()]
+    return {name: model for name in names if (model := _model_in(_hint(function, name)))}
+
+
+def is_model(kind: type) -> bool:
+    """Return whether a class is a Pydantic model or a dataclass."""
+    return is_dataclass(kind) or hasattr(kind, "__pydantic_validator__")
+
+
+def _model_in(hint: Any, aliases: tuple[Any, ...] = ()) -> type | None:
+    if type(hint).__name__ == "TypeAliasType":
+        return None if hint in aliases else _model_in(hint.__value__, (*aliases, hint))
+    kind = get_origin(hint) or hint
+    if isinstance(kind, type) and is_model(kind) and not issubclass(kind, Enum):
+        return kind
+    return next(filter(None, (_model_in(arg, aliases) for arg in get_args(hint))), None)
 
 
 def _convert(
@@ -97,6 +136,9 @@ def _convert(
             return value
         try:
             return direction(codec)(value)
+        except SerializationError as error:
+            message = f"{task.module_path}: the argument {name!r} {error}."
+            raise SerializationError(message) from None
         except (ArithmeticError, TypeError, ValueError):
             # Leave out the value, which may be a secret.
             raise SerializationError(
@@ -118,10 +160,16 @@ def parameters(
 
     Raises QueueError for an annotation that cannot be resolved or is not supported.
     """
+    if policy_of(function).pydantic:
+        # A mistake in this annotation must not wait until the task has done its work.
+        _result_codec(function)
     signature = plain_signature(inspect.unwrap(function, stop=_names_parameters))
     found: dict[int | str, tuple[str, Codec | None]] = {}
     for index, parameter in enumerate([*signature.parameters.values()][takes_context:]):
-        entry = parameter.name, _parameter_codec(inspect.unwrap(function), parameter)
+        codec = _named_codec(function, parameter.name)
+        if codec and parameter.default is None:
+            codec = _optional(codec)
+        entry = parameter.name, codec
         if parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD}:
             found[index] = entry
         if parameter.kind != parameter.POSITIONAL_ONLY:
@@ -135,19 +183,46 @@ def _names_parameters(function: Callable[..., Any]) -> bool:
     return kinds.isdisjoint(VARIADIC)
 
 
-def _parameter_codec(function: Any, parameter: inspect.Parameter) -> Codec | None:
-    # One at a time: the annotations of the context and the result need not be importable.
-    name = parameter.name
+@cache
+def _result_codec(function: Callable[..., Any]) -> Codec | None:
+    return _named_codec(function, "return")
+
+
+def _named_codec(function: Callable[..., Any], name: str) -> Codec | None:
+    """Return the codec of a parameter, or of "return"; raise QueueError if it can't have one."""
+    uses_pydantic = policy_of(function).pydantic
+    function = inspect.unwrap(function)
+    option = "pydantic" if uses_pydantic else "typed"
+    subject = f"{function.__module__}.{function.__qualname__} has {option}=True"
+    if uses_pydantic:
+        try:
+            from .with_pydantic import Converter
+        except ImportError as error:
+            raise QueueError(
+                f"{subject}, which needs Pydantic 2.11 or newer: {error}. Install django-nobroker "
+                "with its pydantic extra."
+            ) from error
     try:
-        alone = SimpleNamespace(__annotations__={name: _annotations(function).get(name, Any)})
-        generics = {one.__name__: one for one in getattr(function, "__type_params__", ())}
-        codec = _codec(get_type_hints(alone, function.__globals__, generics)[name])
+        hint = _hint(function, name, include_extras=uses_pydantic)
+        if not uses_pydantic:
+            return _codec(hint)
+        if hint is Any:
+            return None
+        converter = Converter(hint)
     except Exception as error:
+        what = "return value" if name == "return" else f"parameter {name!r}"
         raise QueueError(
-            f"{function.__module__}.{function.__qualname__} has typed=True, but the annotation of "
-            f"its parameter {name!r} cannot be used: {error}."
+            f"{subject}, but the annotation of its {what} cannot be used: {error}."
         ) from error
-    return _optional(codec) if codec and parameter.default is None else codec
+    write = converter.dump_result if name == "return" else converter.dump_argument
+    return Codec(getattr(hint, "__name__", "value"), write, converter.load)
+
+
+def _hint(function: Any, name: str, *, include_extras: bool = False) -> Any:
+    # One at a time: the annotations of the context and the result need not be importable.
+    alone = SimpleNamespace(__annotations__={name: _annotations(function).get(name, Any)})
+    generics = {one.__name__: one for one in getattr(function, "__type_params__", ())}
+    return get_type_hints(alone, function.__globals__, generics, include_extras)[name]
 
 
 def _annotations(function: Any) -> dict[str, Any]:

@@ -88,6 +88,8 @@ class ImmediateBackend(NobrokerBackend):
                 created_at=now,
                 state=State.READY.value,
                 attempts=0,
+                snoozes=0,
+                lease_losses=0,
                 leased_by="",
                 **{name: new.columns[name] for name in CONTEXT_COLUMNS},
             )
@@ -266,7 +268,8 @@ class ImmediateBackend(NobrokerBackend):
                     job, self._steps[result.id], is_atomic=is_atomic
                 )
                 args.insert(0, TaskContext(task_result=result, job=job))
-            text = calls.stored_result(result.task.call(*args, **kwargs))
+            value = result.task.call(*args, **kwargs)
+            text = calls.stored_result(typed.dump_result(result.task, value))
         except BaseException as error:
             return error
         compat.update_result(result, return_value=calls.read_result(text))

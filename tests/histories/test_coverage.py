@@ -42,6 +42,7 @@ CALLS_LEFT_OUT = {
 OPTIONS_LEFT_OUT = {
     "timeout": "a worker without threads keeps no time limits",
     "typed": "only converts arguments",
+    "pydantic": "only converts arguments and results",
     "backend": "needs a second backend",
     "forward_to": "needs a second backend",
 }

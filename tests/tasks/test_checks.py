@@ -19,6 +19,7 @@ from tests.support.work import states
 from tests.task_samples import add
 
 MODULE = f"""
+from dataclasses import dataclass
 from uuid import UUID
 from django.db import transaction
 from {FRAMEWORK} import task
@@ -27,6 +28,9 @@ from django_nobroker import Limit, Rate, policy
 @task
 @policy(rate=Rate(5, per=60, key="api:{{{{shop}}}}"))
 def search(shop): ...
+
+@dataclass
+class Point: ...
 
 @task
 def takes_one(dead_id): ...
@@ -82,6 +86,17 @@ class PolicyCheckTests(SimpleTestCase):
         for annotation in ("'Missing'", "UUID | str", "tuple[UUID, int]", "dict[UUID, int]"):
             found = self.check("typed=True", f"key: {annotation}")
             self.assertRegex(found, "E050.*checked.tasks.sample.*parameter 'key'")
+
+    def test_typed_task_with_a_model_gets_a_warning(self):
+        model = "__import__('pydantic').RootModel[int]"
+        for annotation in ("Point", "list[Point] | None", model):
+            found = self.check("typed=True", f"key: {annotation}")
+            self.assertRegex(found, r"W053.*sample.*'key' receives a dict.*\n.*pydantic=True")
+            self.assertEqual(self.check("pydantic=True", f"key: {annotation}"), "")
+
+    def test_annotation_that_pydantic_cannot_use_is_an_error(self):
+        found = self.check("pydantic=True", "key: type(open)")
+        self.assertRegex(found, "E050.*sample has pydantic=True.*parameter 'key'")
 
     def test_different_counts_for_one_key_are_reported(self):
         for rate in ("6, per=60", "5, per=1"):
