@@ -19,6 +19,8 @@ class RunningJob(Protocol):
 
     # A Job. Importing the model, even for its type, would make an import cycle.
     job: Any
+    # The thread that runs the attempt and its queries.
+    runner_thread: int | None
 
     @property
     def log_buffer(self) -> object | None:

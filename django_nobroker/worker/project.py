@@ -24,11 +24,17 @@ from ..output import logs
 from ..tasks import SUPPORTED, loading_if_unknown
 from ..values.failures import Failure, first_line
 from ..values.redaction import Redactor
+from .execution.loop import ScriptLoop
+from .runtime.process import is_main_thread
 
 if TYPE_CHECKING or SUPPORTED:
-    from ..tasks.framework import Task
+    from ..tasks.backends import is_ours
+    from ..tasks.framework import Task, task_backends
 
 logger = logging.getLogger("django_nobroker")
+
+# From the errors of signal.signal() and asyncio.get_event_loop().
+_NEEDS_MAIN_THREAD = ("only works in main thread", "no current event loop in thread")
 
 
 def import_project() -> None:
@@ -95,6 +101,32 @@ def import_task_modules() -> None:
         with suppress(Exception, SystemExit):
             import_module(f"{app.name}.tasks")
     logs.enable()
+
+
+def import_tasks_for_threads() -> None:
+    """Import the apps' tasks for a worker whose jobs run on threads. They may need the main one."""
+    if is_main_thread() and _has_backend():
+        # For a module that calls asyncio.get_event_loop().
+        ScriptLoop()
+        import_task_modules()
+
+
+def _has_backend() -> bool:
+    """Return whether TASKS uses this package. If not, `tasks` modules are another framework's."""
+    with suppress(Exception):
+        return SUPPORTED and any(map(is_ours, task_backends.all()))
+    return False
+
+
+def main_thread_advice(error: BaseException) -> str:
+    """Return sentences for the log if an import has failed for want of the main thread."""
+    text = Failure.of(error).message
+    if is_main_thread() or not any(sign in text for sign in _NEEDS_MAIN_THREAD):
+        return ""
+    return (
+        " The module needs the main thread, but this worker runs jobs on other threads. Import it "
+        "in an AppConfig.ready(), or use --processes instead of --concurrency."
+    )
 
 
 def find_tasks() -> list[Task[..., Any]]:

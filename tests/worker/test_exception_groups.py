@@ -83,7 +83,19 @@ class GroupTests(Quiet, TestCase):
             group(Snooze(900), OSError()),
         ):
             self.assert_ready(error)
-            self.assert_dead(error, retry_on=OSError)
+
+    def test_group_is_retried_if_each_member_would_run_again(self):
+        for error in (
+            group(Snooze(900), Retry(delay=900)),
+            group(Snooze(900), OSError()),
+            group(group(Retry(delay=900), Snooze(900)), group(OSError())),
+        ):
+            self.assert_ready(error, retry_on=OSError)
+
+    def test_one_member_that_would_not_run_again_keeps_retry_on_from_matching(self):
+        for member in (Reject(), KeyError(), PermissionError()):
+            error = group(Snooze(900), OSError(), group(member))
+            self.assert_dead(error, retry_on=OSError, dead_on=PermissionError)
 
     def test_retry_on_matches_if_it_matches_every_member(self):
         for error in shapes(ConnectionError):

@@ -47,6 +47,7 @@ async def alook():
     return look.func()
 """,
 }
+NEEDS_MAIN_THREAD = "import signal\nsignal.signal(signal.SIGABRT, signal.SIG_DFL)\n"
 CAN_FORK = hasattr(os, "fork")
 
 
@@ -89,6 +90,23 @@ class ProjectTests(TransactionTestCase):
         for kind in KINDS if CAN_FORK else [PLAIN]:
             with self.subTest(options=kind.options):
                 self.assert_project_is_seen(kind)
+
+    def test_threads_run_tasks_whose_module_needs_the_main_thread(self):
+        self.append("settings", "del ROOT_URLCONF\n")
+        self.append("tasks", NEEDS_MAIN_THREAD + "import asyncio\nasyncio.get_event_loop()\n")
+        jobs = self.enqueue()
+        finish(self.start("--burst", *SLOTS.options))
+        self.assertEqual(states(*jobs), ["done", "done"])
+
+    def test_log_says_that_another_module_needs_the_main_thread(self):
+        self.append("settings", "NOBROKER = {'QUEUES': {'raw': {'HANDLER': 'site_app.chat.f'}}}\n")
+        self.append("chat", NEEDS_MAIN_THREAD)
+        self.enqueue()
+        Job.objects.update(task="site_app.chat.announce")
+        Queue("raw").enqueue({})
+        output = finish(self.start("--burst", *SLOTS.options))
+        self.assertRegex(output, "The task site_app.chat.announce .* needs the main thread")
+        self.assertRegex(output, "The handler site_app.chat.f .* needs the main thread")
 
     def test_worker_in_a_test_does_not_leave_a_mock_in_the_views(self):
         self.append("mocked_urls", "from textwrap import shorten\n")

@@ -11,6 +11,7 @@ what the thread has set up with SET or an advisory lock, so in that case one que
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -106,7 +107,11 @@ def check_at_next_use() -> None:
 def _warn_of_asyncio_run(execute: Callable[..., Any], *args: Any) -> Any:
     # asyncio.run() and sync_to_async() pass the context on to the thread that sends the queries.
     claimed = running_claim()
-    if claimed is not None and (job := claimed.job).handler_name not in _warned_handlers:
+    # Under sync_to_async(run_due), that thread is the job's own.
+    if claimed is None or claimed.runner_thread == threading.get_ident():
+        return execute(*args)
+    job = claimed.job
+    if job.handler_name not in _warned_handlers:
         _warned_handlers.add(job.handler_name)
         logger.warning(
             "%s: %s queries the database under asyncio.run(), which is outside the job's "

@@ -119,6 +119,7 @@ def import_rows(context: TaskContext, rows: list[str]) -> int:
 @task(takes_context=True, queue_name="imports")
 async def import_later(context: TaskContext) -> None:
     await context.job.astep("double", double, 1)
+    await context.job.aremember("again", double, 1)
     await context.job.areceive("approval", timeout=60)
     async with context.job.each(User.objects.all()) as users:
         async for user in users:

@@ -1,0 +1,196 @@
+"""An async job ends cleanly: the asyncio tasks that it leaves running, and a blocked loop."""
+
+import asyncio
+import threading
+from unittest import mock
+
+from django.contrib.auth.models import Group
+from django.test import TransactionTestCase, override_settings
+
+from django_nobroker import Job, Queue, Reject, Snooze
+from django_nobroker.worker import shutdown
+from django_nobroker.worker.execution import leftovers, timeouts
+from tests.support.rows import HOUR
+from tests.support.work import DEADLINE, Quiet, eventually, fresh, work
+from tests.worker.limits import claim_of, pass_limit, reach_limit
+
+TAGS = ["runtime"]
+
+
+async def keep_alive():
+    await asyncio.Event().wait()
+
+
+@override_settings(NOBROKER={"BACKOFF": {"base": 0}, "TIMEOUT": HOUR})
+class FailedAttemptTests(Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        self.job = Queue().enqueue(None)
+        self.tasks = []
+        self.enterContext(mock.patch.object(leftovers, "EXIT_WAIT", 0))
+
+    def assert_waits_for_tasks(self, error):
+        async def follow_up():
+            await asyncio.sleep(0.02)
+            states.append((await Job.objects.aget()).fence)
+
+        async def call():
+            await asyncio.sleep(0.02)
+            self.tasks.append(asyncio.create_task(follow_up()))
+
+        async def fail():
+            raise errors.pop()
+
+        async def handler(job):
+            if errors:
+                states.append(job.fence)
+                await asyncio.gather(call(), fail())
+
+        errors = [error]
+        states = []
+        work(handler, concurrency=2)
+        self.assertEqual(fresh(self.job).state, "done")
+        self.assertEqual(states, [states[0]] * 2)
+
+    def test_failure_waits_for_its_tasks_and_for_those_that_they_start(self):
+        self.assert_waits_for_tasks(OSError())
+
+    def test_snooze_waits_too(self):
+        self.assert_waits_for_tasks(Snooze(0))
+
+    def run_beside_endless_task(self, end):
+        """Return the warnings of an attempt whose task must still run in the next job."""
+
+        async def handler(job):
+            if job.id != self.job.id:
+                has_ended.append(self.tasks[0].done())
+                return
+            self.tasks.append(asyncio.create_task(keep_alive()))
+            end(job)
+
+        has_ended = []
+        Queue().enqueue(None)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            work(handler)
+        self.assertEqual(has_ended, [False])
+        return [line for line in logs.output if "still run" in line]
+
+    def test_task_that_remains_is_named_but_not_cancelled(self):
+        with mock.patch.object(leftovers, "FAILED_WAIT", 0.01):
+            [warning] = self.run_beside_endless_task(mock.Mock(side_effect=Reject))
+        self.assertIn("keep_alive", warning)
+        self.assertIn(str(self.job), warning)
+
+    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    def test_wait_ends_before_the_time_limit(self):
+        with mock.patch.object(leftovers, "LIMIT_MARGIN", HOUR):
+            self.assertTrue(self.run_beside_endless_task(mock.Mock(side_effect=Reject)))
+
+    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    def test_time_limit_during_the_wait_keeps_the_handlers_error(self):
+        def reject(job):
+            asyncio.get_running_loop().call_soon(reach_limit, job)
+            raise Reject
+
+        self.run_beside_endless_task(reject)
+        self.assertIn("Reject", fresh(self.job).error_class)
+
+    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    def test_success_does_not_wait(self):
+        self.assertEqual(self.run_beside_endless_task(lambda job: None), [])
+
+    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    def test_failure_does_not_wait_for_the_task_of_another_job(self):
+        async def handler(job):
+            if self.tasks:
+                raise Reject
+            self.tasks.append(asyncio.create_task(keep_alive()))
+
+        second = Queue().enqueue(None)
+        work(handler)
+        self.assertEqual(fresh(second).state, "dead")
+
+
+class ExitTests(TransactionTestCase):
+    def leave_behind(self, function):
+        async def handler(job):
+            tasks.append(asyncio.create_task(function()))
+
+        tasks = []
+        Queue().enqueue(None)
+        work(handler)
+        return tasks[0]
+
+    @mock.patch.object(leftovers, "EXIT_WAIT", DEADLINE)
+    @mock.patch.object(shutdown, "THREAD_GRACE", DEADLINE)
+    def test_exit_waits_for_a_task(self):
+        async def record():
+            await asyncio.to_thread(is_exiting.wait, DEADLINE)
+            await Group.objects.acreate(name="late")
+
+        async def end_loop(*args):
+            is_exiting.set()
+            await original(*args)
+
+        is_exiting = threading.Event()
+        original = leftovers.end_loop
+        with mock.patch.object(leftovers, "end_loop", end_loop):
+            self.leave_behind(record)
+        self.assertTrue(Group.objects.exists())
+
+    def test_exit_cancels_and_names_the_rest(self):
+        with (
+            mock.patch.object(leftovers, "EXIT_WAIT", 0.01),
+            self.assertLogs("django_nobroker", "WARNING") as logs,
+        ):
+            eventually(self.leave_behind(keep_alive).cancelled)
+        self.assertRegex(logs.output[0], "Cancelling 1 asyncio task.*keep_alive")
+
+
+@override_settings(NOBROKER={"TIMEOUT": HOUR, "MAX_ATTEMPTS": 1})
+@mock.patch.object(timeouts, "BLOCKED_AFTER", 0.01)
+class BlockedLoopTests(Quiet, TransactionTestCase):
+    def time_out_beside(self, neighbour):
+        """Return the error of a job that times out while `neighbour(its job)` runs."""
+
+        async def handler(job):
+            if job.payload == "waits":
+                waiting.append(job)
+                await keep_alive()
+            await asyncio.to_thread(eventually, lambda: waiting)
+            await neighbour(waiting[0])
+
+        waiting = []
+        victim = Queue().enqueue("waits")
+        self.blocker = Queue().enqueue("blocks")
+        work(handler, concurrency=2)
+        return fresh(victim).last_error
+
+    async def block(self, victim):
+        pass_limit(victim)
+
+    def assert_blocker_is_named(self, text):
+        self.assertIn(f"handler ({self.blocker}) is blocking the event loop", text)
+
+    def test_error_names_the_job_that_blocks_the_loop(self):
+        self.assert_blocker_is_named(self.time_out_beside(self.block))
+
+    def test_error_names_the_job_whose_task_blocks_the_loop(self):
+        error = self.time_out_beside(lambda victim: asyncio.gather(self.block(victim)))
+        self.assert_blocker_is_named(error)
+
+    def test_job_that_awaits_is_not_blamed(self):
+        error = self.time_out_beside(lambda victim: asyncio.to_thread(pass_limit, victim))
+        self.assertIn("time limit", error)
+        self.assertNotIn("blocking", error)
+
+    def test_log_names_the_blocker_when_the_other_job_cannot_stop(self):
+        async def block(victim):
+            claimed = claim_of(victim)
+            pass_limit(victim)
+            claimed.aborted_at -= timeouts.GRACE
+            eventually(lambda: any("did not stop" in line for line in logs.output))
+
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            self.time_out_beside(block)
+        self.assert_blocker_is_named(next(line for line in logs.output if "did not stop" in line))
