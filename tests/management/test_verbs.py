@@ -101,7 +101,9 @@ class EnqueueTests(VerbCase):
     def test_bad_input_is_refused_and_enqueues_nothing(self):
         for args, *words in (
             (('{"a" 1}',), "column 6"),
-            (("hello",), "must be quoted"),
+            (("hello",), "must be quoted", "--task"),
+            (("shop.tasks.report",), "pass --task shop.tasks.report."),
+            (("new orders.csv",), "pass --file 'new orders.csv'."),
             ((), "payload"),
             (("1", "--file", "x"), "not both"),
             (("--file", "/no/such"), "/no/such"),

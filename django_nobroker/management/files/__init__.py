@@ -3,7 +3,7 @@
 An ambiguous file is refused with the line, the cause and the option that decides. `text` decodes
 the file and `documents` parses JSON. For CSV, `sheet` splits the rows, `headers` recognizes column
 names, `totals` recognizes sums, and `columns` parses numbers. They consult `vocabulary` where the
-values do not decide.
+values do not decide. `annotations` reads the types that a task asks for.
 """
 
 from __future__ import annotations

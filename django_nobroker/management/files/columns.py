@@ -2,6 +2,7 @@
 
 A column is numeric only if all its values are. Values that could also be lists, versions or
 addresses are refused, and any other conversion that changes how a value reads is reported.
+A task's annotation decides instead, if all values fit it.
 """
 
 from __future__ import annotations
@@ -31,9 +32,37 @@ NUMBERS = {
     ".": re.compile(rf"(?:{WHOLE}|{GROUPED.format(',')})(?:\.\d+)?{POWER}\Z", re.ASCII),
     ",": re.compile(rf"(?:{WHOLE}|{GROUPED.format('[.]')})(?:,\d+)?{POWER}\Z", re.ASCII),
 }
+# What an `int` parameter takes beyond MAX_LENGTH, such as a 128-bit ID.
+LONG_INTEGER = re.compile(r"-?[1-9]\d{16,39}", re.ASCII)
 LIST = re.compile(r"[1-9]\d*(,[1-9]\d*)+")
 DOTTED = re.compile(r"\d+(\.\d+){2,}")
 VERSION = re.compile(r"(\d{1,4})\.(\d|[1-9]\d?0)")
+# As programs, databases and spreadsheets in common languages write them.
+TRUE = (
+    "true",
+    "t",
+    "yes",
+    "y",
+    "on",
+    "1",
+    "wahr",
+    "vrai",
+    "verdadero",
+    "verdadeiro",
+    "vero",
+    "waar",
+)
+FALSE = ("false", "f", "no", "n", "off", "0", "falsch", "faux", "falso", "onwaar")
+BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
+
+
+class Wanted(NamedTuple):
+    """What a task's annotation asks of a column."""
+
+    # None if it names no single type.
+    kind: Any = None
+    # Whether an empty cell stands for None.
+    is_optional: bool = False
 
 
 class Cell(NamedTuple):
@@ -48,6 +77,7 @@ class Column:
     """A CSV column, and what its values have shown so far."""
 
     name: str
+    wanted: Wanted = field(default_factory=Wanted)
     # The decimal separators with which every value is a number. Empty for a text column.
     decimals: set[str] = field(default_factory=lambda: {*NUMBERS})
     numbers: int = 0
@@ -55,10 +85,14 @@ class Column:
     # The first value of each kind.
     non_number: Cell | None = None
     non_integer: Cell | None = None
+    non_boolean: Cell | None = None
+    blank: Cell | None = None
     list_like: Cell | None = None
     dotted: Cell | None = None
     # By decimal separator, the first value that reads differently as a number.
     respelled: dict[str, Cell] = field(default_factory=dict)
+    # By decimal separator, the first value that is not the int or float that is wanted.
+    misfits: dict[str, Cell] = field(default_factory=dict)
     # Whether a value such as 0,5 or 1,234.5 shows that the commas do not separate a list.
     has_numeric_comma: bool = False
     # By major version: values like 1.10, and whether there is one like 1.9.
@@ -72,12 +106,20 @@ class Column:
 
     @property
     def type(self) -> str:
-        """The type of its values in the payloads: "number" or "text"."""
+        """The type of its values in the payloads: "boolean", "number" or "text"."""
+        if self.wanted.kind is str:
+            return "text"
+        if self.wanted.kind is bool and not self.non_boolean:
+            return "boolean"
         return "number" if self.decimals and not self.is_empty else "text"
 
     def add(self, cell: Cell) -> None:
-        """Take a non-empty value into account."""
-        readings = {decimal: parse_number(cell.text, decimal) for decimal in NUMBERS}
+        """Take a value into account."""
+        if not cell.text:
+            self.blank = self.blank or cell
+            return
+        readings = {decimal: self._number(cell.text, decimal) for decimal in NUMBERS}
+        self._compare_with_wanted(cell, readings)
         possible = {decimal for decimal, number in readings.items() if number is not None}
         self.decimals &= possible
         if possible or cell.text.isdecimal():
@@ -90,6 +132,23 @@ class Column:
                 self.respelled.setdefault(decimal, cell)
         if self.decimals and not cell.text.removeprefix("-").isdecimal():
             self._add_non_integer(cell)
+
+    def _compare_with_wanted(self, cell: Cell, readings: dict[str, Any]) -> None:
+        kind = self.wanted.kind
+        if kind is bool and cell.text.lower() not in BOOLEANS:
+            self.non_boolean = self.non_boolean or cell
+        if kind in (int, float):
+            for decimal, number in readings.items():
+                if number is None or (kind is int and number % 1):
+                    self.misfits.setdefault(decimal, cell)
+
+    def _number(self, text: str, decimal: str) -> int | float | str | None:
+        """Return a number in the form that is wanted, or None if the text is not one."""
+        if self.wanted.kind is Decimal:
+            return plain_number(text, decimal)
+        if self.wanted.kind is int and LONG_INTEGER.fullmatch(text):
+            return int(text)
+        return parse_number(text, decimal)
 
     def _add_non_integer(self, cell: Cell) -> None:
         self.non_integer = self.non_integer or cell
@@ -112,7 +171,7 @@ class Column:
         """Raise QueueError if the values have a second plausible reading."""
         if len(self.decimals) > 1 and self.non_integer:
             raise self._ambiguous(self.non_integer, "may have a thousands or a decimal separator")
-        if not vocabulary.is_quantity(self.name):
+        if self.wanted.kind is not Decimal and not vocabulary.is_quantity(self.name):
             self._refuse_lists_and_versions(separator)
 
     def _refuse_lists_and_versions(self, separator: str) -> None:
@@ -141,6 +200,40 @@ class Column:
 
     def note(self) -> str | None:
         """Return a warning if the column's type may be unexpected."""
+        if self.wanted.kind is str:
+            return None
+        if self.type == "boolean":
+            return self._note_on_blank()
+        return self._note_on_misfit() or self._note_on_guess()
+
+    def _note_on_blank(self) -> str | None:
+        if self.blank is None or self.wanted.is_optional:
+            return None
+        return (
+            f"Column {self.name!r:.80} has empty cells, first on line {self.blank.line}. They are "
+            "read as false."
+        )
+
+    def _note_on_misfit(self) -> str | None:
+        """Return a warning if a value doesn't fit the annotation."""
+        misfit = self.non_boolean
+        if self.type == "number":
+            [decimal] = self.decimals
+            misfit = misfit or self.misfits.get(decimal)
+        elif self.misfits:
+            misfit = self.non_number or max(self.misfits.values())
+        if misfit is None:
+            return None
+        kind = self.wanted.kind.__name__
+        note = (
+            f"Column {self.name!r:.80} is treated as {'text' if self.type == 'text' else 'numeric'}"
+            f", although the task asks for {kind}: line {misfit.line} contains {misfit.text!r:.80}."
+        )
+        if self.non_boolean and self.type == "text":
+            note += " Write true or false, because the text 'False' counts as true."
+        return note
+
+    def _note_on_guess(self) -> str | None:
         if self.non_number and self.numbers > self.others:
             line, text = self.non_number
             return (
@@ -156,11 +249,20 @@ class Column:
         return None
 
     def value(self, text: str) -> Any:
-        """Convert a cell to a string, or in a numeric column to a number or None."""
+        """Convert a cell to the column's type. An empty one may become None."""
+        stripped = text.strip()
+        if self.wanted.is_optional and not stripped:
+            return None
+        if self.type == "boolean":
+            return BOOLEANS.get(stripped.lower(), False)
         if self.type == "text":
             return text
         [decimal] = self.decimals
-        return parse_number(text.strip(), decimal)
+        number = self._number(stripped, decimal)
+        if self.wanted.kind is int and isinstance(number, float) and decimal not in self.misfits:
+            # pandas writes 1.0 in a column of integers that has gaps.
+            return int(Decimal(repr(number)))
+        return number
 
 
 def choose_formats(columns: Sequence[Column], separator: str, decimal: str | None) -> None:
@@ -180,12 +282,19 @@ def choose_formats(columns: Sequence[Column], separator: str, decimal: str | Non
             column.refuse_ambiguity(separator)
 
 
+def plain_number(text: str, decimal: str) -> str | None:
+    """Return a number with a decimal point and no other separator, or None if it isn't one."""
+    if not NUMBERS[decimal].match(text):
+        return None
+    return text.replace("," if decimal == "." else ".", "").replace(decimal, ".")
+
+
 def parse_number(text: str, decimal: str) -> int | float | None:
     """Return the number, or None if the text is not one or a float would lose digits."""
     longest = MAX_FLOAT_LENGTH if decimal in text else MAX_LENGTH
-    if len(text) > longest or not NUMBERS[decimal].match(text):
+    plain = plain_number(text, decimal) if len(text) <= longest else None
+    if plain is None:
         return None
-    plain = text.replace("," if decimal == "." else ".", "").replace(decimal, ".")
     if plain.removeprefix("-").isdecimal():
         return int(plain)
     number = float(plain)

@@ -9,16 +9,16 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, dropwhile, islice, pairwise
 from typing import Any, NamedTuple
 
 from django_nobroker.exceptions import QueueError
 from django_nobroker.values.payloads import MAX_BYTES
 
-from .columns import Cell, Column, choose_formats
+from .columns import Cell, Column, Wanted, choose_formats
 from .headers import HeaderKind, is_typed, judge
 from .text import Text, too_long
 from .totals import Kind, Totals
@@ -53,6 +53,14 @@ class CsvOptions:
     totals: str | None = None
     # Names that the header is likely to have, such as the parameters of a task.
     expected: Sequence[str] = ()
+    # What a task's annotations ask for, by column.
+    wanted: Mapping[str, Wanted] = field(default_factory=dict)
+
+    def column(self, name: str) -> Column:
+        """Return a new column. The options for text override an annotation."""
+        if self.is_text or name in self.text_columns:
+            return Column(name, Wanted(str))
+        return Column(name, self.wanted.get(name, Wanted()))
 
     @property
     def has_layout(self) -> bool:
@@ -90,7 +98,7 @@ class Sheet:
         for name in options.text_columns:
             if name not in names:
                 raise QueueError(f"--text-column: {name!r:.80} is not one of {Row(0, names)}.")
-        self.columns = [Column(name) for name in names]
+        self.columns = [options.column(name) for name in names]
         self.has_extra_cell = _end_in_separator(self._below_header(), len(names))
         self._totals = self._find_totals() if options.totals != "keep" else set()
         self._detect_types()
@@ -211,19 +219,16 @@ class Sheet:
     def _detect_types(self) -> None:
         for line, cells in self._data():
             for column, cell in zip(self.columns, cells, strict=True):
-                if text := cell.strip():
-                    column.add(Cell(line, text))
+                column.add(Cell(line, cell.strip()))
         for number, column in enumerate(self.columns, 1):
             if not column.name and not column.is_empty:
                 self._skip_row_numbers(number, column)
-            if self._options.is_text or column.name in self._options.text_columns:
-                column.decimals, column.non_number = set(), None
         choose_formats(self.columns, self._separator, self._options.decimal)
         self.notes += [note for column in self.columns if (note := column.note())]
 
     def _skip_row_numbers(self, number: int, unnamed: Column) -> None:
         """Accept the column that pandas and R write first. Refuse any other without a name."""
-        if number > 1 or unnamed.type != "number" or unnamed.non_integer:
+        if number > 1 or not unnamed.decimals or unnamed.non_integer:
             raise self._bad_names(f"column {number} has values but no name")
         self.notes.append(
             "Skipped column 1, which has no name and seems to hold row numbers. To keep it, name "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 import tempfile
 from argparse import ArgumentParser, ArgumentTypeError
@@ -23,7 +24,8 @@ from django_nobroker import Queue, tasks
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.database import BAD_USAGE
-from django_nobroker.management.files import FORMATS, Source
+from django_nobroker.management.files import EXTENSIONS, FORMATS, Source
+from django_nobroker.management.files.annotations import format_hint, wanted_by
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job, WorkerProcess
@@ -172,8 +174,7 @@ class Command(Verb):
     def _payload(self, options: dict[str, Any]) -> Any:
         """Return the payload, or the arguments of the task."""
         if not options["task"]:
-            hint = "" if options["payload"][:1] in '{["' else " Strings must be quoted: '\"text\"'."
-            return decoded(options["payload"], "The payload", hint)
+            return decoded(options["payload"], "The payload", payload_hint(options["payload"]))
         args = decoded(options["task_args"] or "[]", "--args")
         kwargs = decoded(options["task_kwargs"] or "{}", "--kwargs")
         if not isinstance(args, list) or not isinstance(kwargs, dict):
@@ -238,7 +239,7 @@ class Command(Verb):
     # Files
 
     def _enqueue_file(self, alias: str, options: dict[str, Any], write: Write) -> None:
-        parameters = signature_of(tasks.find(options["task"])).parameters if options["task"] else ()
+        task = tasks.find(options["task"]) if options["task"] else None
         with tempfile.TemporaryFile() as kept:
             source = Source(
                 self._opened(options["file"], kept),
@@ -252,7 +253,8 @@ class Command(Verb):
                 header=options["header"],
                 columns=options["columns"],
                 totals=options["totals"],
-                expected=[*parameters],
+                expected=[*signature_of(task).parameters] if task else (),
+                wanted=wanted_by(task) if task else {},
             )
             for note in source.notes:
                 self.warn(in_a_line(note))
@@ -315,7 +317,7 @@ def checked_call(task: Any, arguments: Arguments, prefix: str = "") -> Arguments
     try:
         check_arguments(task, *typed.dump(task, *arguments))
     except (TypeError, ValueError) as error:
-        raise QueueError(f"{prefix}{error}") from None
+        raise QueueError(f"{prefix}{error}{format_hint(task, str(error))}") from None
     return arguments
 
 
@@ -325,6 +327,19 @@ def separator(value: str) -> str:
     if len(character) != 1 or character in '"\r\n':
         raise ArgumentTypeError("must be one character, 'tab' or 'none'")
     return character
+
+
+def payload_hint(text: str) -> str:
+    """Return advice for a payload that isn't JSON."""
+    if text[:1] in '{["':
+        return ""
+    if text.lower().endswith(tuple(EXTENSIONS)):
+        return f" To enqueue the rows of a file, pass --file {shlex.quote(text):.255}."
+    if tasks.is_path(text):
+        return f" To enqueue a task, pass --task {text}."
+    return (
+        " To enqueue a task, pass --task and its dotted path. Strings must be quoted: '\"text\"'."
+    )
 
 
 def decoded(text: str, name: str, hint: str = "") -> Any:

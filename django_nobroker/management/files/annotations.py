@@ -1,0 +1,78 @@
+"""Reads from a task's annotations what its parameters ask of a file's columns.
+
+An annotation that cannot be resolved asks for nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NewType, Union, get_args, get_origin
+
+from django_nobroker.policies import policy_of
+from django_nobroker.tasks import typed
+from django_nobroker.values.arguments import plain_signature
+
+from .columns import Wanted
+
+if TYPE_CHECKING:
+    from django_nobroker.tasks.framework import Task
+
+# How a typed task's values are written as text.
+FORMATS = {
+    date: "YYYY-MM-DD",
+    datetime: "YYYY-MM-DD HH:MM:SS+HH:MM",
+    time: "HH:MM:SS",
+    timedelta: "HH:MM:SS",
+}
+
+
+def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
+    """Return what each annotated parameter of a task asks for."""
+    function = inspect.unwrap(task.func)
+    is_typed = policy_of(task.func).typed
+    wanted = {}
+    for name, parameter in plain_signature(function).parameters.items():
+        try:
+            kinds = _kinds(typed._hint(function, name))
+        except Exception:
+            continue
+        if Any in kinds:
+            continue
+        is_optional = NoneType in kinds or parameter.default is None
+        others = kinds - {NoneType}
+        kind = others.pop() if len(others) == 1 else None
+        if kind is Decimal and not is_typed:
+            # The task would get the text, and can do more with a number.
+            kind = None
+        wanted[name] = Wanted(kind, is_optional)
+    return wanted
+
+
+def format_hint(task: Task[..., Any], refusal: str) -> str:
+    """Return a sentence that names the format, if a refusal is about a date or time."""
+    for name, wanted in wanted_by(task).items():
+        is_refused = f"parameter {name!r} is not" in refusal or f"argument {name!r} is" in refusal
+        if is_refused and wanted.kind in FORMATS:
+            return f" Write it as {FORMATS[wanted.kind]}."
+    return ""
+
+
+def _kinds(hint: Any) -> set[Any]:
+    """Return the types that an annotation allows, without their arguments."""
+    origin, args = get_origin(hint), get_args(hint)
+    if isinstance(hint, NewType):
+        return _kinds(hint.__supertype__)
+    if type(hint).__name__ == "TypeAliasType":
+        return _kinds(hint.__value__)
+    if origin is Annotated:
+        return _kinds(args[0])
+    if origin in (Union, UnionType):
+        return {kind for arg in args for kind in _kinds(arg)}
+    if origin is Literal:
+        return {kind for value in args for kind in _kinds(type(value))}
+    if isinstance(hint, type) and issubclass(hint, str):
+        return {str}
+    return {origin or hint}
