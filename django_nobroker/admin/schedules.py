@@ -415,7 +415,8 @@ class ScheduleAdmin(BaseAdmin):
         """The next slot, or why there is none."""
         if schedule.next_at is None:
             return _("Paused by %(who)s") % {"who": schedule.paused_by or "–"}
-        shown = cells.when(Moment(schedule.next_at, schedule.now))
+        moment = Moment(schedule.next_at, schedule.now)
+        shown = cells.two_lines(moment.away, moment.short_with_zone)
         if is_late(schedule):
             shown = format_html("<strong>{}</strong> {}", _("Overdue"), shown)
         return cells.labelled(_("next run"), shown)
@@ -425,7 +426,7 @@ class ScheduleAdmin(BaseAdmin):
         """The last job's state and slot."""
         if schedule.last_job is None:
             return "–"
-        when = Moment(schedule.last_at, schedule.now).short if schedule.last_at else ""
+        when = Moment(schedule.last_at, schedule.now).short_with_zone if schedule.last_at else ""
         if schedule.last_state is None:
             shown = cells.two_lines(when or "–", _("Details no longer kept"))
         else:
@@ -439,7 +440,7 @@ class ScheduleAdmin(BaseAdmin):
         """The number of skipped slots, and the reason for the last skip."""
         if schedule.skipped_at is None:
             return "–"
-        when = Moment(schedule.skipped_at, schedule.now).short
+        when = Moment(schedule.skipped_at, schedule.now).short_with_zone
         why = _("%(when)s: no worker was running")
         if schedule.skipped_for is not None:
             why = _("%(when)s: job %(job)s was unfinished")

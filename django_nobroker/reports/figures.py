@@ -119,6 +119,11 @@ class Moment:
         return f"{timezone.localtime(self.instant):%Y-%m-%d %H:%M}"
 
     @property
+    def short_with_zone(self) -> str:
+        """The same, for a place where another time zone is named."""
+        return f"{self.short} {timezone.localtime(self.instant).tzname()}"
+
+    @property
     def iso(self) -> str:
         """The datetime in ISO 8601."""
         return self.instant.isoformat()

@@ -43,6 +43,7 @@ class RowButtonTests(RowCase):
         url = f"{LETTERS}?queue=emails"
         question = self.press_in_row(self.client.get(url), "discard", job)
         self.assertContains(question, "This cannot be undone.")
+        self.assertContains(question, f'href="{url}&amp;#job-{job.pk}">No, take me back')
         self.assertEqual(self.states(), ["dead", "dead"])
         self.assertRedirects(self.confirm(question), url)
         self.assertEqual(Job.objects.get(), other)

@@ -1,12 +1,15 @@
 """The pages of periodic jobs: what they show, who may do what, and messages at the fields."""
 
+import re
 import unittest
+from datetime import UTC, datetime
 from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
 from django.test import TestCase, tag
 from django.urls import reverse
+from django.utils.html import strip_tags
 
 from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, Schedule
@@ -20,6 +23,19 @@ class ListTests(TestCase):
     def act(self, action, *names):
         data = {"action": action, "_selected_action": names}
         return self.client.post(LIST, data, follow=True)
+
+    def test_times_name_their_zone_and_a_jobs_row_names_the_schedule_once(self):
+        self.client.force_login(staff("view_job"))
+        add()
+        Schedule.objects.update(next_at=Ahead(-1))
+        periodic.take_slots(periodic.due_schedules(ALIAS))
+        Schedule.objects.update(next_at=datetime(2040, 1, 1, tzinfo=UTC))
+        with self.settings(TIME_ZONE="Asia/Tokyo"):
+            self.assertContains(self.client.get(LIST), "2040-01-01 09:00 JST")
+        Job.objects.update(task="shop.sync")
+        jobs = self.client.get(reverse("admin:nobroker_job_changelist")).text
+        line = re.search('class="nobroker-line small quiet".*?>(.*?)</span>', jobs)[1]
+        self.assertRegex(strip_tags(line), r"^task · \w+ · nobroker.schedule:sync · [\dT:.+-]+$")
 
     @tag("exhaustive")
     def test_list_shows_next_last_and_skipped_runs(self):

@@ -10,7 +10,7 @@ from django.test import RequestFactory, SimpleTestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Queue
-from django_nobroker.admin import JobAdmin
+from django_nobroker.admin import DeadLetterAdmin, JobAdmin
 from django_nobroker.models import Step
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.support.reports import fail_jobs
@@ -71,15 +71,26 @@ class ChangeListTests(PageTestCase):
 @tag("exhaustive", "locks")
 class QuerysetTests(PageTestCase):
     def assert_pages_work(self, change):
-        original = JobAdmin.get_queryset
-        self.enterContext(
-            mock.patch.object(JobAdmin, "get_queryset", lambda *args: change(original(*args)))
-        )
+        for pages in (JobAdmin, DeadLetterAdmin):
+
+            def get_queryset(*args, original=pages.get_queryset):
+                return change(original(*args))
+
+            self.enterContext(mock.patch.object(pages, "get_queryset", get_queryset))
         [dead] = fail_jobs("shop.pay", count=1)
         Queue().enqueue_many(range(12), delay=3600)
         overview = self.client.get(reverse("admin:nobroker_joboverview_changelist"))
         self.assertContains(overview, "shop.pay")
         self.assertEqual(len(self.listed(self.client.get(JOBS))), 13)
+        for name, *args in (
+            ("deadletter_groups",),
+            ("deadletter_changelist",),
+            ("job_failing",),
+            ("job_tasks",),
+            ("job_task", "shop.pay"),
+        ):
+            page = self.client.get(reverse(f"admin:nobroker_{name}", args=args))
+            self.assertEqual(page.status_code, 200, name)
         data = {"index": 0, "select_across": 1, "_selected_action": dead.pk}
         self.confirm(self.client.post(JOBS, {"action": "cancel", **data}))
         question = self.client.post(JOBS, {"action": "retry", **data})

@@ -4,6 +4,7 @@ from itertools import product
 from unittest import mock
 
 from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import User
 
 from django_nobroker import Job, Queue
 from django_nobroker.admin import DeadLetterAdmin
@@ -67,6 +68,15 @@ class RowButtonTests(BrowserTestCase):
 
     def test_one_click_retries_and_two_discard_without_javascript(self):
         self.assert_clears_two_jobs(self.open_list(java_script_enabled=False))
+
+    def test_declining_to_discard_returns_to_the_row(self):
+        for url, scripts in ((self.url, True), (self.url.partition("?")[0], False)):
+            page = self.open(user=User.objects.first() or root(), java_script_enabled=scripts)
+            page.goto(url)
+            for job in (self.second, self.first):
+                self.button(page, "Discard…", job).click()
+                page.get_by_role("button", name="No, take me back").click()
+                self.see(page.locator(f"#job-{job.pk}:target")).to_be_visible()
 
     def test_button_ignores_ticked_rows(self):
         page = self.open_list()

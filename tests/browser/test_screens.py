@@ -164,9 +164,20 @@ class ScreenTests(BrowserTestCase):
                 show()
                 width = self.page.evaluate("document.documentElement.scrollWidth")
                 self.assertLessEqual(width, PHONE["width"])
-                # This is Django's own table, which scrolls.
-                if name != "workers":
-                    self.assertEqual(self.page.evaluate(OFF_SCREEN), [])
+                self.assertEqual(self.page.evaluate(OFF_SCREEN), [])
+
+    @override_settings(LANGUAGE_CODE="ar")
+    def test_calls_and_causes_keep_their_order_in_a_right_to_left_language(self):
+        self.go("deadletter_changelist")
+        line = self.page.locator(".nobroker-line").first
+        name = line.locator("a").bounding_box()
+        arguments = line.locator("code").bounding_box()
+        self.assertLessEqual(name["x"], arguments["x"])
+        self.page.goto(f"{self.address('nobroker_deadletter_changelist')}?queue=webhooks")
+        self.page.get_by_role("button", name="Retry all").click()
+        section = self.page.locator(".nobroker-section").first
+        size = section.locator("strong").bounding_box()
+        self.assertLess(size["x"], section.locator("bdi").bounding_box()["x"])
 
     def test_confirmation_of_twelve_jobs_is_short_on_a_phone(self):
         letters = Job.objects.dead().filter(queue="webhooks").order_by("pk")

@@ -52,7 +52,7 @@ def read_causes(pages: Any, request: HttpRequest, jobs: Any, count: int) -> Mix:
     # Without the other jobs of its group, one cause may look like several.
     if count < 2 or (chosen and not chosen.startswith("not.")):
         return Mix()
-    failed = jobs.filter(_HAS_ERROR).prefetch_related(None)
+    failed = jobs.filter(_HAS_ERROR)
     if count > MOST_LETTERS:
         failed = failed.filter(scanning.newest(failed.order_by("-id"), MOST_LETTERS) or Q())
     shows_errors = pages.shows_errors(request)

@@ -17,6 +17,7 @@ from ...models import Job
 from ...reports.figures import Moment
 from ...reports.jobs.states import Status
 from ...reports.jobs.summaries import crash_note
+from ...values.recurrence import slot_of
 
 MAY_BREAK = SafeString("<wbr>")
 _BETWEEN_WORDS = re.compile(r"(?<=[._:])(?=[^._:\d])")
@@ -51,6 +52,13 @@ def job_name(job: Job) -> str:
     """Return a job's ID and its task or handler as plain text, such as "#12 (send_invoice)"."""
     name = task_or_handler(job.task, job.queue).rpartition(".")[2]
     return f"#{job.pk} ({name})" if name else f"#{job.pk}"
+
+
+def key(job: Job) -> str:
+    """Return a job's key to show beside its subject. A periodic job's key repeats that."""
+    if job.job_id and slot_of(job.job_id):
+        return job.job_id.removeprefix(f"{job.subject} ")
+    return job.job_id or ""
 
 
 def call(name: str, job: Any) -> SafeString:

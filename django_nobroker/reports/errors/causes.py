@@ -121,7 +121,9 @@ def by_group(
     `most` and `until` limit the reading to a sample. Every group gets an equal part of it.
     """
     groups = defaultdict(list)
-    for pk, *group in jobs.order_by().values_list("pk", *GROUP).iterator():
+    # An admin's subclass may prefetch, which iterator() refuses.
+    rows = jobs.order_by().prefetch_related(None).values_list("pk", *GROUP)
+    for pk, *group in rows.iterator():
         groups[tuple(group)].append(pk)
     samples = [shuffled(ids)[:most] for ids in sorted(groups.values(), key=len, reverse=True)]
     in_turn = filter(None, chain.from_iterable(zip_longest(*samples)))

@@ -59,7 +59,7 @@ def slowest(
     name_of = conf.current().task_or_handler
     times = (
         (max(0.0, (end - start).total_seconds()), pk)
-        for pk, name, queue, start, end in rows.iterator()
+        for pk, name, queue, start, end in rows.prefetch_related(None).iterator()
         if start and name_of(name, queue) == task
     )
     return {pk: seconds for seconds, pk in nlargest(most, times)}
