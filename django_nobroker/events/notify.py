@@ -43,6 +43,8 @@ if SUPPORTED:
 
 # A name for the log, and the call that sends it.
 Notification = tuple[str, Callable[[], object]]
+# The name of the one that is no signal.
+MAIL = "the email to ADMINS"
 
 # None stands for a lost lease.
 SIGNALS: dict[Transition | None, tuple[str, ...]] = {
@@ -106,7 +108,7 @@ def _notifications(event: Event, read: Callable[[Event], Any]) -> Iterator[Notif
     for name in SIGNALS.get(move, ()):
         yield name, partial(getattr(signals, name).send_robust, Job, job=job, **named)
     if move is moves.BURY:
-        yield "the email to ADMINS", partial(mail_admins, event)
+        yield MAIL, partial(mail_admins, event)
     has_ended = move is moves.BURY or (move in (moves.ACK, None) and not event.is_forwarded)
     if event.is_task and has_ended and (send := _task_finished(event, read)):
         yield "task_finished", send if move is moves.ACK else partial(logged_once, event, send)

@@ -102,11 +102,34 @@ def find(path: str) -> Task[..., Any]:
         )
     task = found[name]
     if not isinstance(task, Task):
-        kind = type(task).__name__
-        raise NotATask(
-            f"{path:.200} is a {kind:.100}, not a Task. Decorate the function with Django's @task."
-        )
+        raise NotATask(_why_no_task(path, task))
     return task
+
+
+def _why_no_task(path: str, value: object) -> str:
+    if type(value) is ModuleType:
+        return f"{path:.200} is a module, not a Task. Add the name of one of its tasks."
+    if _holds_task(value):
+        return (
+            f"{path:.200} is not a Task, because another decorator is above its @task. Swap the "
+            "decorators, so that @task is on top."
+        )
+    return (
+        f"{path:.200} is a {type(value).__name__:.100}, not a Task. Decorate the function with "
+        "@task, above any other decorators."
+    )
+
+
+def _holds_task(value: object) -> bool:
+    """Return whether a value keeps a task in an attribute, as a decorator's result does."""
+    from .framework import Task
+
+    try:
+        # vars() and isinstance() would evaluate lazy objects.
+        attributes = object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return False
+    return any(issubclass(type(attribute), Task) for attribute in attributes.values())
 
 
 @contextmanager

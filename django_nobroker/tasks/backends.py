@@ -4,6 +4,27 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.conf import global_settings, settings
+
+ADD_TASKS = (
+    'Add to your settings: TASKS = {"default": '
+    '{"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}'
+)
+
+
+def is_unconfigured() -> bool:
+    """Return whether the project has no TASKS setting, so that its tasks run inline."""
+    return getattr(settings, "TASKS", None) is getattr(global_settings, "TASKS", None)
+
+
+def advice_on_queue(backend: Any, refusal: str) -> str:
+    """Return the sentences to add if a backend has refused a task because of its queue."""
+    if not refusal.endswith("is not valid for backend."):
+        return ""
+    if is_unconfigured():
+        return f" There is no TASKS setting. {ADD_TASKS}"
+    return f" Add it to TASKS[{backend.alias!r}]['QUEUES'], or set that to [] to allow any queue."
+
 
 def is_ours(backend: Any) -> bool:
     """Return whether a backend, or its class, is NobrokerBackend or a subclass."""

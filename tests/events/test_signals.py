@@ -100,6 +100,7 @@ class ThreadedTests(WorkerMixin, TransactionTestCase):
         ):
             self.assertEqual(work(lambda job: None).succeeded, 30)
         self.assertIn("A receiver of job_done is stuck", log.output[0])
+        self.assertNotIn("EMAIL_TIMEOUT", log.output[0])
 
 
 class EnqueuedTests(Quiet, TransactionTestCase):

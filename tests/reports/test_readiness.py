@@ -3,14 +3,18 @@
 import io
 from unittest import mock, skipUnless
 
+from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
+from django.db import connection
+from django.db.migrations.loader import MigrationLoader
 from django.test import TestCase
 
-from django_nobroker import Limit, Queue, schedule, tasks
+from django_nobroker import Job, Limit, Queue, schedule, tasks
 from django_nobroker.models import Schedule
 from django_nobroker.reports.health import readiness
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
+from tests.docs.pages import page
 from tests.support.rows import SELDOM, insert
 
 if SUPPORTED:
@@ -52,6 +56,25 @@ class CheckTests(TestCase):
         text, code = said()
         self.assertRegex(text, "Schedule sums .* does not receive 'dry_run'")
         self.assertEqual(code, 0)
+
+    def test_subjects_of_a_missing_model_are_named_until_the_manuals_migration_has_run(self):
+        for subject in ("clinic.appointment:1", "clinic.appointment:a:b", "auth.user:1", "stock:1"):
+            Queue().enqueue(1, subject=subject)
+        Queue().enqueue(1, subject="shop.gone:1")
+        Job.objects.about("shop.gone:1").cancel()
+        text, code = said()
+        self.assertEqual((text.count("Warning"), code), (1, 0))
+        self.assertIn(
+            "2 unfinished job(s) have a subject that starts with 'clinic.appointment:'", text
+        )
+
+        recipe = {}
+        block = page("docs/how-to/jobs-of-a-model.md").of("python")[-1]
+        exec(block.text.replace("clinic.booking", "auth.group"), recipe)
+        state = MigrationLoader(None).project_state(("nobroker", "0001_initial"))
+        recipe["rename_subjects"](state.apps, mock.Mock(connection=connection))
+        self.assertNotIn("Warning", said()[0])
+        self.assertEqual(Job.objects.filter(subject=Group(pk=1)).count(), 1)
 
     def test_missing_tasks_fail_the_check(self):
         for _ in range(3):

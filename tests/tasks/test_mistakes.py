@@ -7,16 +7,22 @@ from functools import wraps
 from unittest import mock
 from uuid import uuid4
 
+import django
+from django.conf import global_settings, settings
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import transaction
 from django.template import Context, Template
 from django.test import TestCase
 
-from django_nobroker import Job, Worker, policy, schedule, task
-from django_nobroker.exceptions import HandlerNotFound, QueueError
+from django_nobroker import Job, Worker, backend, policy, schedule, task, tasks
+from django_nobroker.exceptions import HandlerNotFound, NotATask, QueueError
 from django_nobroker.models import Schedule
 from django_nobroker.policies import ATTRIBUTE, policy_of
+from django_nobroker.tasks import FRAMEWORK
+from django_nobroker.tasks.framework import InvalidTask
 from tests.task_samples import add
+
+IMMEDIATE = {"BACKEND": f"{FRAMEWORK}.backends.immediate.ImmediateBackend"}
 
 
 class MistakeTests(TestCase):
@@ -53,6 +59,31 @@ class MistakeTests(TestCase):
         with self.assertRaisesMessage(TypeError, "For no limit, pass the highest number, 32767"):
             task(max_retries=None)
 
+    def test_refused_queue_names_the_missing_tasks_setting(self):
+        with self.settings(TASKS=getattr(global_settings, "TASKS", {"default": IMMEDIATE})):
+            if django.VERSION < (6, 0):
+                del settings.TASKS
+            with self.assertRaisesRegex(InvalidTask, "'emails'.*no TASKS setting.*NobrokerBackend"):
+                task(queue_name="emails")(add.func)
+
+    def test_refused_queue_names_the_list_of_queues(self):
+        with self.settings(TASKS={"default": {"BACKEND": backend.NAME}}):
+            with self.assertRaisesMessage(InvalidTask, "Add it to TASKS['default']['QUEUES']"):
+                add.using(queue_name="emails")
+            with self.assertRaises(InvalidTask) as caught:
+                add.using(queue_name="emails", priority=101)
+        self.assertNotIn("QUEUES", str(caught.exception))
+
+    def test_path_that_is_no_task_names_the_next_step(self):
+        for path, advice in (
+            (f"{__name__}.below_atomic", "Swap the decorators"),
+            (f"{__name__}.below_wrapper", "Swap the decorators"),
+            (f"{__name__}.as_dry_run", "Decorate the function with @task"),
+            ("tests.task_samples", "is a module"),
+        ):
+            with self.subTest(path), self.assertRaisesMessage(NotATask, advice):
+                tasks.find(path)
+
 
 @task(max_attempts=3)
 def send_invoices(dry_run=False):
@@ -71,6 +102,18 @@ def as_dry_run(function):
 @as_dry_run
 def send_reminders(dry_run=False):
     return dry_run
+
+
+@transaction.atomic
+@task
+def below_atomic():
+    pass
+
+
+@as_dry_run
+@task
+def below_wrapper():
+    pass
 
 
 class SecondTaskTests(TestCase):

@@ -57,7 +57,7 @@ class Command(BaseCommand):
                     f"{prefix}{found.task} in queue {found.queue}: {found.count} {found.kind}(s), "
                     f"starting with {found.kind} {found.first}. {found.reason}"
                 )
-            for warning in readiness.ignored_arguments(alias):
+            for warning in (*readiness.ignored_arguments(alias), *readiness.lost_subjects(alias)):
                 self.stdout.write(f"{prefix}Warning: {warning}")
         if errors:
             raise CommandError("\n".join(map(str, errors)), returncode=errors[0].returncode)

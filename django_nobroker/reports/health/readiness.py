@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
 from django.db import connections
 from django.db.models import Case, Count, Min, Q, Value, When
 
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
     from ...tasks.framework import Task
 
 CHUNK = 1000
+# The start of a model instance's subject, as in `shop.order:42`.
+MODEL_SUBJECT = re.compile(r"([^\W\d]\w*\.[^\W\d]\w*):")
 
 
 # The ID of a job or the name of a schedule, and its payload.
@@ -66,6 +71,23 @@ def ignored_arguments(alias: str) -> Iterator[str]:
         for name, text in rows:
             if warning := calls.ignored_keys(text):
                 yield f"Schedule {name} runs {path} in queue {queue}. {warning}"
+
+
+def lost_subjects(alias: str) -> Iterator[str]:
+    """Yield a warning for each model that waiting jobs have as their subject, but that is gone."""
+    labels = {model._meta.label_lower for model in apps.get_models(include_auto_created=True)}
+    waiting = Job.objects.using(alias).filter(state__in=UNFINISHED, subject__contains=":")
+    counts: Counter[str] = Counter()
+    for _, subject in _rows(waiting, "subject"):
+        match = MODEL_SUBJECT.match(subject)
+        if match and match[1] not in labels:
+            counts[match[1]] += 1
+    for label, count in sorted(counts.items()):
+        yield (
+            f"{count} unfinished job(s) have a subject that starts with '{label}:', but there is "
+            "no such model. If it was renamed or moved, update their subjects in a migration, or "
+            "filter(subject=...) will miss them."
+        )
 
 
 def _schedules(alias: str) -> dict[tuple[str, str], list[Row]]:
@@ -123,8 +145,8 @@ def _split_key(alias: str, group: Unrunnable, task: Task[..., Any]) -> str | Non
     return None
 
 
-def _rows(jobs: JobQuerySet) -> Iterator[Row]:
-    rows, after = jobs.order_by("pk").values_list("pk", "payload_text"), 0
+def _rows(jobs: JobQuerySet, column: str = "payload_text") -> Iterator[Row]:
+    rows, after = jobs.order_by("pk").values_list("pk", column), 0
     while batch := list(rows.filter(pk__gt=after)[:CHUNK]):
         yield from batch
         after = batch[-1][0]
