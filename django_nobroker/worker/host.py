@@ -24,6 +24,9 @@ class Host:
     on_stuck: Callable[[WorkerStats, BaseException | None], None] = lambda *end: None
     # Whether the host can replace this process. Otherwise, an interruption doesn't end it.
     is_replaceable: bool = False
+    # How many workers the host runs side by side, and which of them this is.
+    processes: int = 1
+    process_index: int = 0
     # See `adapters.RunInfo`.
     is_first: bool = True
     is_last: Callable[[], bool] = lambda: True

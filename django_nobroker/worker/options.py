@@ -29,6 +29,8 @@ class WorkerOptions:
     # Whether all of those queues take turns. Those of one pattern always do.
     round_robin: bool = False
     concurrency: int = 1
+    # The sessions that the jobs may have with each database. None: each thread has its own.
+    shared_connections: int | None = None
     # None: depends on whether this database can wake a worker.
     poll_interval: float | None = None
     # Seconds of work to claim ahead; see `prefetching`. None is the default, not the same as 0.
@@ -104,6 +106,7 @@ def _prefetch(value: Any, name: str) -> float:
 
 
 _OPTIONAL: dict[str, conf.Parser] = {
+    "shared_connections": partial(whole_number, least=1, most=MAX_CONCURRENCY),
     "poll_interval": partial(seconds_of, at_least=0.001),
     "prefetch": _prefetch,
     "max_jobs": partial(whole_number, least=1),

@@ -14,6 +14,9 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
     a sync job's      until idle for a minute;   until the job ends   waits in line, then raises
     thread            the last one, always
     an async job      until the job ends         the same             the same
+    a job under       see `borrowing`; then the  the same, but no     the same
+    --shared-         session is idle for up to  session is left
+    connections       a minute                   idle
     signal receivers  until idle for a second    for one job's        the same
                                                  signals
     Celery's beat     while it has the lease     for one tick         the same
@@ -40,7 +43,6 @@ from contextlib import suppress
 from typing import Protocol
 
 from django.db import Error, connections
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import sql
 from ...clock import monotonic
@@ -132,7 +134,8 @@ class Shortage:
         if self._refused_at - before > LOG_AFTER:
             logger.warning(
                 "The database %r has no free connection: %s. The worker will use fewer, and jobs "
-                "will wait for one. Allow more connections, or lower --concurrency or --processes.",
+                "will wait for one. Allow more connections, or lower --concurrency or --processes, "
+                "or limit the jobs' connections with --shared-connections.",
                 self.alias,
                 one_line(error),
             )
@@ -281,26 +284,3 @@ def close_all_kept() -> None:
     """Close the connections that this process keeps for its jobs."""
     for shortage in all_shortages():
         shortage.close_kept()
-
-
-def log_connection_needs(connection: BaseDatabaseWrapper, concurrency: int) -> None:
-    """Log how many sessions a worker needs, where there may be too few."""
-    needed, size = sql.needed_sessions(concurrency), sql.pool_size(connection)
-    if size is not None and size < needed:
-        logger.warning(
-            "This worker's handlers use up to %s connections, but the pool for the database %r "
-            'allows %s, so jobs may be delayed. Set the pool\'s "max_size" option to %s.',
-            needed,
-            connection.alias,
-            size,
-            needed,
-        )
-    with suppress(Error):
-        # Only if already connected: this hint must not delay start-up.
-        if connection.connection is not None and sql.has_pooler(connection):
-            logger.info(
-                "The database %r is behind a pooler. In session mode, allow %s connections for "
-                "this worker to avoid delaying jobs.",
-                connection.alias,
-                needed + sql.OWN,
-            )

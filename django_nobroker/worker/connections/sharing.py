@@ -1,0 +1,199 @@
+"""The sessions that the jobs of a worker share under `--shared-connections`.
+
+A thread needs one of N *places* to be connected. It gets that place's session from the idle ones,
+or else opens a new one, so there are at most N sessions. `borrowing` is the thread's side of this.
+
+Threads that wait don't poll, because there may be thousands. A place is handed to the first in
+line, and the watcher calls `Sharing.check` for whatever depends on time.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ... import sql
+from ...clock import monotonic
+from ...output.logs import about
+from .shortage import shortage_of
+
+if TYPE_CHECKING:
+    from .borrowing import Borrower
+
+logger = logging.getLogger("django_nobroker")
+
+# Seconds after which an idle session is closed.
+CLOSE_AFTER = 60.0
+# Seconds for which a job waits, and another holds its place, before the log says why.
+EXPLAIN_AFTER = 1.0
+
+
+class IdleSession(NamedTuple):
+    """A session that no job has changed, and the parameters that it was opened with."""
+
+    session: sql.Session
+    params: Mapping[str, Any]
+    since: float
+
+    def close(self) -> None:
+        with suppress(Exception):
+            self.session.driver.close()
+
+
+class SharedSessions:
+    """The places and the idle sessions of one database. Thread-safe."""
+
+    def __init__(self, alias: str, size: int) -> None:
+        self.alias = alias
+        self.size = size
+        self.is_closed = False
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        # Who has a place, and since when. The oldest comes first.
+        self._holders: dict[Borrower, float] = {}
+        self._line: deque[Borrower] = deque()
+        # When the line formed or last moved.
+        self._moved_at = 0.0
+        self._idle: list[IdleSession] = []
+        self._explained: set[tuple[str, str]] = set()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether a job has forked this process, which must not use the parent's sessions."""
+        return os.getpid() != self._pid
+
+    def request(self, borrower: Borrower) -> bool:
+        """Grant a place and return True, or put the borrower in line."""
+        with self._lock:
+            if len(self._holders) < self.size:
+                self._grant(borrower)
+                return True
+            if not self._line:
+                self._moved_at = monotonic()
+            if borrower.is_urgent():
+                self._line.appendleft(borrower)
+            else:
+                self._line.append(borrower)
+            return False
+
+    def leave(self, borrower: Borrower, idle: IdleSession | None = None) -> None:
+        """Give up a place or the wait for one, and leave a session for the next holder."""
+        with self._lock:
+            if self._holders.pop(borrower, None) is not None:
+                if idle is not None and not self.is_closed:
+                    self._idle.append(idle)
+                    idle = None
+                self._advance()
+            elif not borrower.has_place and borrower in self._line:
+                self._line.remove(borrower)
+            borrower.has_place = False
+        if idle is not None:
+            idle.close()
+
+    def take_idle(self, params: Mapping[str, Any]) -> IdleSession | None:
+        """Return the newest session with these parameters. Without one, make room for a new one."""
+        with self._lock:
+            for index in reversed(range(len(self._idle))):
+                if self._idle[index].params == params:
+                    return self._idle.pop(index)
+            oldest = self._idle.pop(0) if self._idle else None
+        if oldest is not None:
+            oldest.close()
+        return None
+
+    def check(self) -> None:
+        """Close the sessions that aren't needed, and help a line that doesn't move."""
+        self._close_idle(0.0 if shortage_of(self.alias).is_active else CLOSE_AFTER, wait=0.0)
+        now = monotonic()
+        with self._lock:
+            if not self._line:
+                return
+            first, holders = self._line[0], self._holders.copy()
+            oldest = next(iter(holders))
+            is_stalled = now - self._moved_at >= first.patience()
+            if is_stalled:
+                # The holders may be waiting for a job in line. The oldest keeps its session, but
+                # no longer counts, so the limit is exceeded until it has finished.
+                del self._holders[oldest]
+                self._advance()
+        if is_stalled:
+            self._explain(oldest, "One more is opened until it ends, so that other jobs can go on.")
+        elif now - first.asked_at >= EXPLAIN_AFTER:
+            for holder, since in holders.items():
+                if now - since >= EXPLAIN_AFTER and holder.reason_to_keep():
+                    self._explain(holder, "Other jobs are waiting for one.")
+
+    def close(self) -> None:
+        """Close the idle sessions and end all waits, because the worker has stopped."""
+        with self._lock:
+            self.is_closed = True
+            for borrower in self._line:
+                borrower.wakeup.set()
+        self._close_idle(0.0, wait=1.0)
+
+    def _grant(self, borrower: Borrower) -> None:
+        self._holders[borrower] = self._moved_at = monotonic()
+        borrower.has_place = True
+
+    def _advance(self) -> None:
+        if self._line:
+            borrower = self._line.popleft()
+            self._grant(borrower)
+            borrower.wakeup.set()
+
+    def _close_idle(self, seconds: float, *, wait: float) -> None:
+        with self._lock:
+            before = monotonic() - seconds
+            expired = [idle for idle in self._idle if idle.since <= before]
+            self._idle = [idle for idle in self._idle if idle.since > before]
+        # On other threads, because closing can hang.
+        sql.call_all([idle.close for idle in expired], wait)
+
+    def _explain(self, holder: Borrower, effect: str) -> None:
+        """Log why a job keeps its connection, once for each task and effect."""
+        job = holder.job
+        if job is None or (job.handler_name, effect) in self._explained:
+            return
+        self._explained.add((job.handler_name, effect))
+        log = partial(
+            logger.warning,
+            "%s: %s keeps one of the %s shared connections to the database %r, because %s. %s "
+            "Raise --shared-connections, or give this task its own queue and worker.",
+            job,
+            job.handler_name,
+            self.size,
+            self.alias,
+            holder.reason_to_keep() or "a query or a sync_to_async() call takes long",
+            effect,
+            extra=about(job),
+        )
+        # On another thread: a job may be waiting in a log handler, and hold its lock.
+        sql.call_all([log], timeout=0)
+
+
+class Sharing:
+    """The `SharedSessions` of each database, for one run of a worker."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._by_alias: dict[str, SharedSessions] = {}
+
+    def sessions_of(self, alias: str) -> SharedSessions:
+        """Return those of a database."""
+        return self._by_alias.setdefault(alias, SharedSessions(alias, self._size))
+
+    def check(self) -> None:
+        """See `SharedSessions.check`. The watcher calls this several times a second."""
+        for sessions in list(self._by_alias.values()):
+            sessions.check()
+
+    def close(self) -> None:
+        """See `SharedSessions.close`."""
+        for sessions in list(self._by_alias.values()):
+            sessions.close()
