@@ -54,6 +54,13 @@ def count_atomically(job):
     Group.objects.create(name=f"effect {job.payload['line']}")
 
 
+@policy(atomic=True)
+def count_atomically_and_hang(job):
+    """Count, and keep the transaction open."""
+    count(job)
+    hang(job)
+
+
 def effect_in_the_end(job):
     """Fail the first time if the payload says so; then have an effect."""
     if job.payload.get("fail_first") and job.attempts == 1:

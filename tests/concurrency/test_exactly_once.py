@@ -4,6 +4,7 @@ import random
 import time
 
 from django.contrib.auth.models import Group
+from django.test import tag
 
 from django_nobroker import Job
 from django_nobroker.models import Attempt
@@ -13,6 +14,22 @@ from tests.support.counters import create_counters
 from .stage import QUICK, ProcessTestCase
 
 TAGS = ["faults"]
+
+
+class OneKillTests(ProcessTestCase):
+    nobroker = QUICK | {"VISIBILITY_TIMEOUT": 1.0, "MAX_ATTEMPTS": 100}
+
+    @tag("smoke")
+    def test_effect_of_a_killed_attempt_is_rolled_back(self):
+        [line] = create_counters(1)
+        self.queue.enqueue({"line": line.pk, "seconds": 0})
+        worker = self.worker("count_atomically_and_hang")
+        self.wait_for_mark("started")
+        worker.kill()
+        other = self.worker("count_atomically")
+        self.wait_for_states(done=1)
+        other.stop()
+        self.assertEqual(OrderLine.objects.get().quantity, 1)
 
 
 class ExactlyOnceTests(ProcessTestCase):

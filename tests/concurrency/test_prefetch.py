@@ -14,6 +14,7 @@ from itertools import cycle, islice
 from unittest import skipUnless
 
 from django.db import connection
+from django.test import tag
 
 from django_nobroker import Job
 from django_nobroker.tasks import SUPPORTED
@@ -60,6 +61,7 @@ class PrefetchTests(ProcessTestCase):
             self.assertIn("with --prefetch 0,", worker.said)
             jobs.cancel(terminate=True)
 
+    @tag("smoke")
     def test_stop_saves_every_outcome_and_uses_no_other_attempt(self):
         plain.enqueue_many(([number], {}) for number in range(2000))
         worker = self.worker(None, "--prefetch", 0.5)

@@ -153,6 +153,27 @@ class SubjectTests(TestCase):
             Job.objects.filter(subject__in=Group.objects.all())
 
 
+class AsyncFormTests(TestCase):
+    async def test_arun_now_makes_only_the_selected_jobs_due(self):
+        chosen, _ = await Queue().aenqueue_many([1, 2], delay=HOUR)
+        self.assertEqual(await Job.objects.filter(pk=chosen.pk).arun_now(), 1)
+        self.assertEqual([job.pk for job in await Queue().alease(2)], [chosen.pk])
+
+    async def test_arerun_repeats_only_done_jobs(self):
+        await Queue().aenqueue_many([1, 2])
+        done, _ = await Queue().alease(2)
+        await Queue().aack(done)
+        self.assertEqual(await Job.objects.all().arerun(), 1)
+        self.assertEqual([job.pk for job in await Queue().alease(2)], [done.pk])
+
+    def test_async_changes_stay_away_from_templates_and_the_manager(self):
+        for name in ("acancel", "aretry", "arun_now", "areschedule", "askip", "arerun"):
+            self.assertTrue(getattr(Job.objects.all(), name).alters_data, name)
+            self.assertFalse(hasattr(Job.objects, name), name)
+        for form in (Batch.acancel, Batch.aretry, Batch.askip):
+            self.assertTrue(form.alters_data, form)
+
+
 class RescheduleTests(Quiet, GatesMixin, TestCase):
     def setUp(self):
         super().setUp()

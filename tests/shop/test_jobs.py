@@ -1,5 +1,6 @@
 """The shop's handlers. Each may run twice, and knows what another try cannot mend."""
 
+import socket
 from unittest import mock
 
 from django.core import mail
@@ -126,9 +127,11 @@ class WebhookTests(Shop, TestCase):
 
     def test_unreachable_warehouse_is_retried(self):
         _, job = self.order(1)
-        with self.warehouse():
-            pass
-        with self.settings(SHOP_WEBHOOK_URL="http://127.0.0.1:9/orders/"):
+        # A port that is bound but doesn't listen refuses connections, and nobody else can take it.
+        closed = self.enterContext(socket.socket())
+        closed.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{closed.getsockname()[1]}/orders/"
+        with self.settings(SHOP_WEBHOOK_URL=url):
             self.work()
         self.assertEqual(states(job), ["ready"])
         self.assertIn("cannot be reached", fresh(job).last_error)

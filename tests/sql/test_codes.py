@@ -80,6 +80,29 @@ class QuotedPhraseTests(Quiet, TransactionTestCase):
         self.assertFalse(SQLite().is_conflict(caught.exception))
 
 
+def sqlite_error(code, message):
+    """Return an error as Django raises it for the sqlite3 module."""
+    error = OperationalError(message)
+    error.__cause__ = type("Cause", (Exception,), {"sqlite_errorcode": code})()
+    return error
+
+
+class SQLiteCodeTests(SimpleTestCase):
+    def test_busy_and_locked_are_conflicts_with_any_extended_code(self):
+        for name, code, message in (
+            ("BUSY", 5, "database is locked"),
+            ("BUSY_SNAPSHOT", 517, "database is locked"),
+            ("LOCKED", 6, "database table is locked"),
+            ("LOCKED_SHAREDCACHE", 262, "database schema is locked: main"),
+        ):
+            self.assertTrue(SQLite().is_conflict(sqlite_error(code, message)), name)
+        self.assertFalse(SQLite().is_conflict(sqlite_error(1811, "database is locked")))
+
+    def test_failed_write_counts_as_a_full_disk(self):
+        for code, message in ((13, "database or disk is full"), (778, "disk I/O error")):
+            self.assertTrue(SQLite().is_full(sqlite_error(code, message)), code)
+
+
 class WithoutCodeTests(SimpleTestCase):
     def test_only_the_whole_phrase_is_a_conflict(self):
         self.assertTrue(SQLite().is_conflict(OperationalError("stream error: database is locked")))

@@ -49,6 +49,15 @@ class ClaimTests(TestCase):
             bench.claimed_jobs.prefetch_rules.note_claimed([claimed])
         self.assertEqual(bench.claimed_jobs.prefetch_rules.ahead, 0.5)
 
+    @mock.patch.object(prefetching, "AFTER_GATED", DEADLINE)
+    def test_one_gated_job_in_a_claim_is_enough(self):
+        bench, (first, second, *_) = bench_with_backlog(0.5)
+        rules = bench.claimed_jobs.prefetch_rules
+        self.assertEqual(rules.ahead, 0.5)
+        second.job.gated = True
+        rules.note_claimed([first, second])
+        self.assertEqual(rules.ahead, 0.1)
+
     def test_last_attempt_is_not_prefetched(self):
         self.assertEqual(len(bench_with_backlog(0.5, max_attempts=1)[1]), 1)
 
@@ -99,6 +108,13 @@ class SaveTests(TestCase):
 
     def test_nothing_waits_longer_without_prefetched_jobs(self):
         self.assertEqual(self.interval(count=2), 0)
+
+    def test_one_urgent_outcome_is_enough_for_its_group(self):
+        bench, (first, second, *_) = bench_with_backlog(0.5)
+        group = [Completion(first, None, 0.01), Completion(second, None, 0.01)]
+        self.assertEqual(bench.completer._due_at(group), 0.25)
+        group[1] = Completion(second, OSError(), 0.01)
+        self.assertEqual(bench.completer._due_at(group), 0)
 
     def test_urgent_outcomes_do_not_wait_longer(self):
         large = "x" * (prefetching.LARGE_RESULT + 1)

@@ -9,6 +9,7 @@ from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue, Reject, Snooze
 from django_nobroker.worker import shutdown
+from django_nobroker.worker.claimed import LeaseState
 from django_nobroker.worker.execution import leftovers, timeouts
 from tests.support.rows import HOUR
 from tests.support.work import DEADLINE, Quiet, eventually, fresh, work
@@ -94,6 +95,14 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
 
         self.run_beside_endless_task(reject)
         self.assertIn("Reject", fresh(self.job).error_class)
+
+    @mock.patch.object(leftovers, "FAILED_WAIT", 0.01)
+    def test_attempt_that_has_lost_its_lease_does_not_wait(self):
+        def lose_lease(job):
+            claim_of(job).lease = LeaseState.LOST
+            raise Reject
+
+        self.assertEqual(self.run_beside_endless_task(lose_lease), [])
 
     @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
     def test_success_does_not_wait(self):
