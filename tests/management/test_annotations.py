@@ -85,6 +85,13 @@ class AnnotationTests(TestCase):
             with self.subTest(content):
                 self.assertEqual(json.dumps(self.enqueue(content)), expected)
 
+    def test_json_value_of_another_type_is_kept_with_one_warning(self):
+        row = {"order": 1, "express": "false", "postcode": 10115}
+        self.assertEqual(self.enqueue(f"{json.dumps(row)}\n" * 2), [row, row])
+        first, second = self.warnings.splitlines()
+        self.assertRegex(first, "Line 1: 'express' is text.*bool")
+        self.assertRegex(second, "Line 1: 'postcode' is not text")
+
     def test_bool_reads_the_usual_spellings(self):
         for pair in ("False True", "FALSE TRUE", "0 1", "no Yes", "f t"):
             with self.subTest(pair):

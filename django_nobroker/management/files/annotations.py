@@ -6,6 +6,7 @@ An annotation that cannot be resolved asks for nothing.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
@@ -58,6 +59,17 @@ def format_hint(task: Task[..., Any], refusal: str) -> str:
         if is_refused and wanted.kind in FORMATS:
             return f" Write it as {FORMATS[wanted.kind]}."
     return ""
+
+
+def misfits(wanted: Mapping[str, Wanted], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each name whose JSON value is quoted but shouldn't be, or the reverse, with advice."""
+    for name in sorted(wanted.keys() & kwargs.keys()):
+        kind = wanted[name].kind
+        given = type(kwargs[name])
+        if given is str and kind in (bool, int, float):
+            yield name, f"is text, although the task asks for {kind.__name__}. Remove its quotes."
+        elif kind is str and given in (bool, int, float):
+            yield name, "is not text, although the task asks for str. Put it in quotes."
 
 
 def _kinds(hint: Any) -> set[Any]:

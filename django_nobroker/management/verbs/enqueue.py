@@ -25,11 +25,12 @@ from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.files import EXTENSIONS, FORMATS, Source
-from django_nobroker.management.files.annotations import format_hint, wanted_by
+from django_nobroker.management.files.annotations import format_hint, misfits, wanted_by
 from django_nobroker.management.files.sheet import NO_SEPARATOR
 from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.output.texts import JobTexts
+from django_nobroker.policies import policy_of
 from django_nobroker.reports.statistics import stats
 from django_nobroker.tasks import calls, typed
 from django_nobroker.tasks.calls import check_arguments, signature_of
@@ -233,8 +234,14 @@ class Command(Verb):
     def _calls(self, source: Source, path: str) -> Iterator[Arguments]:
         """Return the arguments on each line; raise QueueError for those that the task refuses."""
         task = tasks.find(path)
+        # A CSV file has its own warnings, and Pydantic converts or refuses such values.
+        unwarned = {} if source.sheet or policy_of(task.func).pydantic else wanted_by(task)
         for value in source:
-            yield checked_call(task, call_of(value), f"Line {source.line}: ")
+            args, kwargs = checked_call(task, call_of(value), f"Line {source.line}: ")
+            for name, advice in misfits(unwarned, kwargs):
+                self.warn(f"Line {source.line}: {name!r} {advice}")
+                del unwarned[name]
+            yield args, kwargs
 
     # Files
 
