@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from types import ModuleType
 from unittest import mock, skipUnless
 
+from django.apps import apps
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import TestCase, override_settings
@@ -20,6 +21,7 @@ from django.utils import timezone
 from django_nobroker import Batch, Job, Queue, schedule
 from django_nobroker.clock import Ahead
 from django_nobroker.models import WorkerProcess
+from django_nobroker.reports.health import readiness
 from django_nobroker.sql import sqlite
 from django_nobroker.testing import run_due
 from tests.gates.base import admit
@@ -83,6 +85,11 @@ class TranscriptTests(Quiet, TestCase):
         run_due()
         shop.report.enqueue()
         Queue("reports").lease_one()
+        # The manual's shop has a model for its customers.
+        models = [*apps.get_models(), mock.Mock(_meta=mock.Mock(label_lower="shop.customer"))]
+        self.enterContext(
+            mock.patch.object(readiness, "apps", mock.Mock(get_models=lambda **_: models))
+        )
         for days in (7, 30):
             later = timezone.now() + timedelta(days=days, minutes=30)
             shop.remind.using(subject="shop.customer:42", run_after=later).enqueue(customer_id=42)
