@@ -226,3 +226,15 @@ class OrderTests(GatesMixin, TestCase):
         self.queue.enqueue_many(["a1", "a2", "b1", "c1"], ordered="{payload[0]}", limit=Limit(2))
         self.finish("a1", "b1")
         self.finish("a2", "c1")
+
+
+class HeadOfLineTests(GatesMixin, TestCase):
+    def test_retrying_job_keeps_its_key_when_an_earlier_one_returns(self):
+        first, _ = self.queue.enqueue_many("ab", ordered="line")
+        rows(first).cancel()
+        self.fail_once("b", delay=HOUR)
+        rows(first).retry()
+        self.lease()
+        elapse(HOUR)
+        self.finish("b")
+        self.finish("a")

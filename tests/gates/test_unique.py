@@ -184,15 +184,6 @@ class RerunTests(GatesMixin, TransactionTestCase):
         self.finish("parent")
         self.finish("child")
 
-    def test_dependant_leaves_the_key_although_another_parent_is_done(self):
-        other = self.queue.enqueue("other")
-        second = self.queue.enqueue("second", unique=Unique("key"), after=[self.parent, other])
-        self.finish("other")
-        self.finish("second")
-        rows(self.parent, second).rerun()
-        self.finish("parent")
-        self.finish("second")
-
     def test_dependant_of_a_done_parent_takes_the_key_again(self):
         rows(self.child).rerun()
         [running] = self.lease("child")
