@@ -24,6 +24,7 @@ DJANGOS = ("5.2", "6.0", "6.1")
 
 # kind: the extras that it always has, and a requirements file of its own.
 KINDS = {
+    "assistant": ((), "testproject/shop/assistant/requirements.txt"),
     "benchmarks": (("mysql", "postgresql"), "benchmarks/requirements.txt"),
     "browser": ((), None),
     "demo": ((), "testproject/requirements.txt"),

@@ -11,3 +11,5 @@ urlpatterns = [
     path("jobs/", include("django_nobroker.api.urls")),
     *static(settings.MEDIA_URL, document_root=settings.MEDIA_ROOT),
 ]
+if settings.LLM_URL:
+    urlpatterns.append(path("assistant/", include("testproject.shop.assistant.urls")))

@@ -11,20 +11,21 @@ from django.conf import settings
 PATIENCE = 15.0
 # On Windows, terminate() kills a process at once, with exit code 1.
 STOPS_GRACEFULLY = os.name != "nt"
+# Should the demonstration be killed, no one stops its worker, which then ends by itself.
+OPTIONS = ("--concurrency", "4", "--idle-timeout", "30")
 
 
 class WorkerProcess:
     """Runs from entry to exit of the context. What it says goes to `log`."""
 
-    def __init__(self, log: Path, **variables: str) -> None:
+    def __init__(self, log: Path, options: tuple[str, ...] = OPTIONS, **variables: str) -> None:
         self.log = log
+        self._options = options
         self._variables = variables
 
     def __enter__(self) -> "WorkerProcess":
         command = [sys.executable, *(f"-W{option}" for option in sys.warnoptions)]
-        command += [str(settings.BASE_DIR / "manage.py"), "nobroker_work", "--concurrency", "4"]
-        # Should this process be killed, the worker has no one to stop it; it then ends by itself.
-        command += ["--idle-timeout", "30"]
+        command += [str(settings.BASE_DIR / "manage.py"), "nobroker_work", *self._options]
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
                 command,

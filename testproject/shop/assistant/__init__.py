@@ -1,0 +1,1 @@
+"""An assistant on a language model. docs/how-to/slow-apis.md quotes it."""
