@@ -279,15 +279,21 @@ class WorkerTests(Calls, TransactionTestCase):
     def test_no_call_begins_after_a_failure(self):
         async def in_sequence(job):
             await self.apay(job, "a")
-            await self.apay(job, "b")
+            try:
+                await self.apay(job, "b")
+            finally:
+                self.server.release("c")
 
         async def handler(job):
-            await asyncio.gather(in_sequence(job), self.after_calls("a", Reject()))
+            failure = self.after_calls("ac", Reject())
+            await asyncio.gather(in_sequence(job), self.apay(job, "c"), failure)
 
+        # This call keeps the attempt open until the other has been refused.
+        self.server.hold("c")
         self.release_when_awaited("a")
         self.work(handler)
-        self.assert_outcome("dead", a=1)
-        self.assert_saved("a")
+        self.assert_outcome("dead", a=1, c=1)
+        self.assert_saved("a", "c")
 
     def test_stop_saves_calls_under_way_and_begins_no_other(self):
         async def handler(job):
