@@ -27,6 +27,7 @@ WORKERS = (
     ("-c", 2, "-q", "deadly,plain,tasks", "--processes", 2),
     ("-c", 8, "-q", "plain,tasks", "--prefetch", 0),
     ("-c", 2, "-q", "atomic"),
+    ("-c", 8, "-q", "rows,async-rows,atomic", "--round-robin", "--shared-connections", 2),
 )
 if (processes := os.environ.get("CHAOS_PROCESSES")) is not None:
     # One job per process, with and without --preload.

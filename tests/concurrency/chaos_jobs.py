@@ -10,6 +10,7 @@ import signal
 import time
 
 from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.auth.models import User
 from django.db import transaction
 
 from django_nobroker import Queue, policy
@@ -31,6 +32,9 @@ NOBROKER = {
         "slow": {"HANDLER": f"{HERE}.plain", "VISIBILITY_TIMEOUT": 15.0},
         # Its jobs hold transactions of their own, which a broken session fails.
         "imports": {"HANDLER": f"{HERE}.long_transaction", "MAX_ATTEMPTS": 50},
+        # Their jobs send queries, which a broken session fails.
+        "rows": {"HANDLER": f"{HERE}.rows", "MAX_ATTEMPTS": 50},
+        "async-rows": {"HANDLER": f"{HERE}.async_rows", "MAX_ATTEMPTS": 50},
         # Only for workers with a parent: its jobs take their process with them.
         "deadly": {"HANDLER": f"{HERE}.deadly", "MAX_ATTEMPTS": 50},
     },
@@ -80,6 +84,23 @@ def plain(job):
 
 async def coroutine(job):
     await run_async(job, **job.payload)
+
+
+def rows(job):
+    """Read a row, wait, and write it."""
+    begin(job, "")
+    user = User.objects.get()
+    time.sleep(job.payload)
+    user.save(update_fields=["last_name"])
+    mark(job, "ends")
+
+
+async def async_rows(job):
+    begin(job, "")
+    user = await User.objects.aget()
+    await asyncio.sleep(job.payload)
+    await user.asave(update_fields=["last_name"])
+    mark(job, "ends")
 
 
 @policy(atomic=True)
@@ -162,6 +183,9 @@ def enqueue_some(rng):
             return [Queue("deadly").enqueue(rng.choice(DEADLY)).id]
         if rng.random() < 0.01:
             return [Queue("imports").enqueue(rng.choice(sorted(CALLS))).id]
+        if rng.random() < 0.3:
+            queue = Queue(rng.choice(("rows", "async-rows")))
+            return [job.id for job in queue.enqueue_many(rng.choices((0.0, 0.1, 0.3), k=8))]
         return [enqueue_one(rng) for _ in range(rng.choice((1, 1, 20)))]
 
 

@@ -68,6 +68,15 @@ def effect_in_the_end(job):
     Group.objects.create(name=f"effect {job.payload['effect']}")
 
 
+async def read_wait_and_write(job):
+    """Read a row, wait until the test answers, and have an effect that cannot happen twice."""
+    await Group.objects.aexists()
+    scene.mark("waiting", os.getpid())
+    while not scene.path("answer").exists():  # noqa: ASYNC110 - another process creates it
+        await asyncio.sleep(0.05)
+    await Group.objects.acreate(name=job.payload)
+
+
 def note(job):
     """Leave the payload as a mark, nothing else."""
     scene.mark("done", job.payload)

@@ -120,7 +120,8 @@ class ChaosTests(ProcessTestCase):
         size = 0 if WITHOUT == "admission" else 2
         work = ("worker", "-m", "django", *WORK, "--exclude", UNSERVED, "--exclude", BUSY)
         prefetch = cycle([PREFETCH] if PREFETCH else [("--prefetch", 0), ("--prefetch", 0.5), ()])
-        workers = [self.start(*work, *next(prefetch)) for _ in range(size)]
+        sharing = cycle([("--shared-connections", 2), ()])
+        workers = [self.start(*work, *next(prefetch), *next(sharing)) for _ in range(size)]
         if workers:
             self.start("busy", "-m", "django", *WORK[:2], "-q", BUSY)
         until, kills = time.monotonic() + SECONDS, 0
@@ -141,7 +142,7 @@ class ChaosTests(ProcessTestCase):
             time.sleep(self.random.uniform(0.1, 0.5))
             if workers and step % 6 == 0:
                 workers.pop(0).kill()
-                workers.append(self.start(*work, *next(prefetch)))
+                workers.append(self.start(*work, *next(prefetch), *next(sharing)))
                 kills += 1
             if workers and step % 50 == 1:
                 began = time.monotonic()

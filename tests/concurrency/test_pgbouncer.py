@@ -84,5 +84,15 @@ class PgBouncerTests(ProcessTestCase):
     def test_transaction_mode(self):
         self.check("transaction")
 
+    def test_async_jobs_share_connections_in_transaction_mode(self):
+        port = self.start_pooler("transaction")
+        self.queue.enqueue_many(range(12))
+        database = {"HOST": "127.0.0.1", "PORT": port, "DISABLE_SERVER_SIDE_CURSORS": True}
+        self.worker("read_wait_and_write", "-c", 12, "--shared-connections", 2, database=database)
+        self.wait_for_mark("waiting", 12)
+        self.mark("answer")
+        self.wait_for_states(done=12)
+        self.assertEqual({job.attempts for job in Job.objects.all()}, {1})
+
     def test_options_do_not_make_the_worker_prepare(self):
         self.check("session", server_side_binding=True, prepare_threshold=2)

@@ -66,6 +66,7 @@ class OptionsTests(SimpleTestCase):
     def test_values_out_of_range_are_refused(self):
         bad = {
             "concurrency": (0, -1, 1.5, True, "2", None, 100_001),
+            "shared_connections": (0, -1, 1.5, True, "2", 100_001),
             "poll_interval": (0, -1, float("nan"), float("inf"), "1", True),
             "max_jobs": (0, -1, 2.5, True, "3"),
             "max_time": (-1, float("nan"), "1"),

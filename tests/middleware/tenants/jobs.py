@@ -43,11 +43,11 @@ async def on_loop(expected, fails=False):
 
 
 def main():
-    for concurrency in (1, 3):
+    for options in ({}, {"concurrency": 3}, {"concurrency": 3, "shared_connections": 2}):
         for each in (plain, atomic, on_loop):
             for schema, language, fails in (("acme", "de", False), ("globex", "fr", True)):
                 with schema_context(schema), translation.override(language):
                     each.enqueue(f"{schema} {language}", fails)
                 Job.objects.filter(pk=each.enqueue("public en-us").id).update(metadata_text=None)
-        work(concurrency=concurrency)
+        work(**options)
     json.dump(seen, sys.stdout)
