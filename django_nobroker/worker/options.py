@@ -17,6 +17,8 @@ from ..values.queue_filter import ALL, QueueFilter, checked_patterns
 from .prefetching import MAX_PREFETCH_SECONDS
 
 MAX_CONCURRENCY = 100_000
+# See `WorkerOptions.shares_among_many`.
+MANY_SLOTS = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +63,11 @@ class WorkerOptions:
     def stops_when_idle(self) -> bool:
         """Whether the worker stops once it finds no more jobs."""
         return self.burst or self.idle_timeout is not None
+
+    @property
+    def shares_among_many(self) -> bool:
+        """Whether jobs share connections, and may need so many threads that these slow it down."""
+        return self.shared_connections is not None and self.concurrency > MANY_SLOTS
 
     def serves(self, queue: str) -> bool:
         """Return whether a queue is among those to serve."""

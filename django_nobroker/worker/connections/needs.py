@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_nobroker")
 
 # With fewer slots than this, a worker doesn't ask for the server's limit.
-MANY_SLOTS = 10
+ASK_FROM = 10
 
 
 def log_connection_needs(
@@ -56,7 +56,7 @@ def _warn_of_server_limit(
     connection: BaseDatabaseWrapper, concurrency: int, processes: int
 ) -> None:
     dialect = sql.dialect(connection)
-    if concurrency < MANY_SLOTS or not dialect.shares_sessions:
+    if concurrency < ASK_FROM or not dialect.shares_sessions:
         return
     if connection.connection is None:
         sql.open_connection(connection, lambda driver: None)

@@ -1,7 +1,8 @@
-"""Process information from the operating system: CPUs, memory, subprocesses and sockets."""
+"""The process in its operating system: CPUs, threads, memory, subprocesses and sockets."""
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import signal
@@ -15,6 +16,9 @@ from pathlib import Path
 MEBIBYTE = 2**20
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
+# From <linux/prctl.h>.
+PR_FUTEX_HASH = 78
+PR_FUTEX_HASH_SET_SLOTS = 1
 
 
 def cpu_count() -> int:
@@ -33,6 +37,18 @@ def _cpu_quotas() -> Iterator[int]:
             match " ".join(_read(CGROUPS / controllers / group / file) for file in files).split():
                 case [quota, period] if quota.isdecimal():
                     yield math.ceil(int(quota) / int(period))
+
+
+def expect_threads(count: int) -> None:
+    """Size the kernel's table of this process's waiting threads, where that is possible.
+
+    Linux 6.17 sizes it by the CPUs, so each wake-up among thousands of threads walks a long list.
+    Older kernels refuse the call.
+    """
+    if sys.platform == "linux":
+        arguments = map(ctypes.c_ulong, (PR_FUTEX_HASH_SET_SLOTS, 2 ** count.bit_length(), 0, 0))
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL(None).prctl(PR_FUTEX_HASH, *arguments)
 
 
 def resident_bytes() -> int:

@@ -15,6 +15,8 @@ from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue, Worker, policy
+from django_nobroker.worker.claimed_jobs import ClaimedJobs
+from django_nobroker.worker.claiming import claimer
 from django_nobroker.worker.connections import borrowing, registry, sharing
 from django_nobroker.worker.connections.shortage import shortage_of
 from tests.support import DEADLINE
@@ -131,6 +133,25 @@ class LimitTests(SharingTestCase):
             self.resume.set()
             self.assert_succeed(*jobs)
         self.assertLessEqual(len(set(self.seen)), 2)
+
+    def test_many_slots_are_filled_in_groups(self):
+        claims = []
+        add = ClaimedJobs.add
+
+        def note_claim(claimed_jobs, claimed, **options):
+            claims.append(len(claimed))
+            add(claimed_jobs, claimed, **options)
+
+        jobs = self.queue.enqueue_many(["look_twice"] * 7)
+        with (
+            mock.patch.object(claimer, "START_GROUP", 3),
+            mock.patch.object(ClaimedJobs, "add", note_claim),
+            self.working(concurrency=101),
+        ):
+            eventually(lambda: len(self.seen) == 7)
+            self.resume.set()
+            self.assert_succeed(*jobs)
+        self.assertEqual(max(claims), 3)
 
     def test_sync_job_holds_its_connection_until_it_ends(self):
         def hold(job):

@@ -1,9 +1,11 @@
-"""CPU quotas of containers."""
+"""CPU quotas of containers, and the kernel's table of waiting threads."""
 
+import ctypes
 import os
+import sys
 import tempfile
 from pathlib import Path
-from unittest import mock
+from unittest import mock, skipUnless
 
 from django.test import SimpleTestCase, tag
 
@@ -41,3 +43,13 @@ class CpuCountTests(SimpleTestCase):
                 "cpu,cpuacct/cpu.cfs_period_us": "100000",
             }
             self.assertEqual(self.count("3:cpu,cpuacct:/docker/abc", files), expected)
+
+
+@tag("any-database")
+@skipUnless(sys.platform == "linux", "needs Linux")
+class ExpectThreadsTests(SimpleTestCase):
+    def test_table_gets_a_slot_for_each_thread_unless_the_kernel_has_none(self):
+        system.expect_threads(5000)
+        # PR_FUTEX_HASH_GET_SLOTS, which fails before Linux 6.17.
+        arguments = map(ctypes.c_ulong, (2, 0, 0, 0))
+        self.assertIn(ctypes.CDLL(None).prctl(system.PR_FUTEX_HASH, *arguments), (8192, -1))
