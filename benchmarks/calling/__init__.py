@@ -1,0 +1,1 @@
+"""The API, the job and the workers of the benchmark in `slow_calls`."""
