@@ -43,7 +43,7 @@ if SUPPORTED:
 
 # A name for the log, and the call that sends it.
 Notification = tuple[str, Callable[[], object]]
-# The name of the one that is no signal.
+# The name of the email notification. All others are signals.
 MAIL = "the email to ADMINS"
 
 # None stands for a lost lease.

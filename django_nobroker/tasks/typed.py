@@ -103,7 +103,7 @@ def unconverted_models(task: Task[..., Any]) -> dict[str, type]:
     """Return the Pydantic models and dataclasses that `typed=True` ignores, by parameter."""
     function = inspect.unwrap(task.func)
     names = [name for name, _ in parameters(task.func, task.takes_context).values()]
-    return {name: model for name in names if (model := _model_in(_hint(function, name)))}
+    return {name: model for name in names if (model := _model_in(type_hint(function, name)))}
 
 
 def is_model(kind: type) -> bool:
@@ -203,7 +203,7 @@ def _named_codec(function: Callable[..., Any], name: str) -> Codec | None:
                 "with its pydantic extra."
             ) from error
     try:
-        hint = _hint(function, name, include_extras=uses_pydantic)
+        hint = type_hint(function, name, include_extras=uses_pydantic)
         if not uses_pydantic:
             return _codec(hint)
         if hint is Any:
@@ -218,7 +218,8 @@ def _named_codec(function: Callable[..., Any], name: str) -> Codec | None:
     return Codec(getattr(hint, "__name__", "value"), write, converter.load)
 
 
-def _hint(function: Any, name: str, *, include_extras: bool = False) -> Any:
+def type_hint(function: Any, name: str, *, include_extras: bool = False) -> Any:
+    """Resolve the annotation of one parameter, or of "return"."""
     # One at a time: the annotations of the context and the result need not be importable.
     alone = SimpleNamespace(__annotations__={name: _annotations(function).get(name, Any)})
     generics = {one.__name__: one for one in getattr(function, "__type_params__", ())}

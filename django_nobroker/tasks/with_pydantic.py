@@ -49,7 +49,7 @@ class Converter:
             # Even the message of an error may quote the input.
             errors = invalid.errors()[:MAX_ERRORS]
             codes = "; ".join(f"{error['type']} at {_dotted(error['loc'])}" for error in errors)
-        raise SerializationError(f"is not valid: {codes}")
+        raise SerializationError(f"is not valid: {codes}. Correct the value or the annotation")
 
     def dump_argument(self, given: Any) -> Any:
         """Return the stored form of an argument, unless loading it would give another value."""
@@ -77,7 +77,9 @@ class Converter:
                 warnings=False,
             )
         except (RecursionError, ValueError):
-            raise SerializationError("cannot be written as JSON") from None
+            raise SerializationError(
+                "cannot be written as JSON. Remove circular references, or add a serializer"
+            ) from None
         return json.loads(text)
 
 

@@ -46,7 +46,7 @@ CHECKPOINT = sql.Transition(
     },
     {"seconds": "float", "progress": "float", "note": "text"},
 )
-# For a step that is not progress.
+# Renews the lease without resetting attempts and snoozes. See `Step.is_progress`.
 RENEWAL = sql.Transition(
     "checkpoint_renewal",
     lambda given: {"lease_expires_at": Ahead(given("seconds"))},

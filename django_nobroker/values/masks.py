@@ -83,7 +83,7 @@ def secrets_in(
 ) -> list[Any]:
     """Return the secrets of a JSON value, in the order in which `mask` numbers them.
 
-    `with_counts` adds the numbers of tokens, which `mask` shows.
+    `with_counts` includes counts such as max_tokens=500, which `mask` leaves visible.
     """
     found: list[Any] = []
     _replaced(value, keys, found.append, positions, with_counts=with_counts)

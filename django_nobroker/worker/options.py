@@ -17,7 +17,7 @@ from ..values.queue_filter import ALL, QueueFilter, checked_patterns
 from .prefetching import MAX_PREFETCH_SECONDS
 
 MAX_CONCURRENCY = 100_000
-# See `WorkerOptions.shares_among_many`.
+# See `WorkerOptions.starts_jobs_in_groups`.
 MANY_SLOTS = 100
 
 
@@ -65,8 +65,8 @@ class WorkerOptions:
         return self.burst or self.idle_timeout is not None
 
     @property
-    def shares_among_many(self) -> bool:
-        """Whether jobs share connections, and may need so many threads that these slow it down."""
+    def starts_jobs_in_groups(self) -> bool:
+        """Whether jobs share connections, and there are more than MANY_SLOTS slots."""
         return self.shared_connections is not None and self.concurrency > MANY_SLOTS
 
     def serves(self, queue: str) -> bool:

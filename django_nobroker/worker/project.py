@@ -106,7 +106,7 @@ def import_task_modules() -> None:
 def import_tasks_for_threads() -> None:
     """Import the apps' tasks for a worker whose jobs run on threads. They may need the main one."""
     if is_main_thread() and _has_backend():
-        # For a module that calls asyncio.get_event_loop().
+        # Creating it gives this thread a loop, for modules that call asyncio.get_event_loop().
         ScriptLoop()
         import_task_modules()
 

@@ -120,7 +120,7 @@ def end_attempt(claimed_jobs, claimed):
 def runner_context(test, concurrency):
     """Return what a runner needs: the test's own `claimed_jobs` and `crashes`."""
     return SimpleNamespace(
-        sharing=None,
+        session_pools=None,
         options=WorkerOptions.checked(concurrency=concurrency),
         claimed_jobs=test.claimed_jobs,
         crash=test.crashes.append,

@@ -76,7 +76,7 @@ def _is_stale(request: HttpRequest, job: Job) -> bool:
 def _still_applies(request: HttpRequest, job: Job, operation: Operation) -> bool:
     if job.state not in operation.states:
         return False
-    if operation.for_any_run:
+    if operation.allows_stale_page:
         return request.POST.get("state", job.state) == job.state
     return not _is_stale(request, job)
 
@@ -84,7 +84,7 @@ def _still_applies(request: HttpRequest, job: Job, operation: Operation) -> bool
 def _if_unchanged(job: Job, operation: Operation) -> JobQuerySet:
     """Return the job as a queryset, which is empty once the operation no longer applies."""
     jobs = Job.objects.using(job._state.db).filter(pk=job.pk, state=job.state)
-    return jobs if operation.for_any_run else jobs.filter(fence=job.fence)
+    return jobs if operation.allows_stale_page else jobs.filter(fence=job.fence)
 
 
 def _may_still_run(job: Job) -> bool:
@@ -141,7 +141,7 @@ def _question(
     if _is_stale(request, job):
         text = _("Nothing was done yet. Job %s ran or was retried in the meantime.")
         messages.warning(request, text % cells.job_name(job))
-    seen = {"state": job.state} if operation.for_any_run else seen_fields(job)
+    seen = {"state": job.state} if operation.allows_stale_page else seen_fields(job)
     context = {
         **operation.asked(1),
         "title": title(job),

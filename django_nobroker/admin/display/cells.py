@@ -55,7 +55,7 @@ def job_name(job: Job) -> str:
 
 
 def key(job: Job) -> str:
-    """Return a job's key to show beside its subject. A periodic job's key repeats that."""
+    """Return a job's key, without the subject that a periodic job's key starts with."""
     if job.job_id and slot_of(job.job_id):
         return job.job_id.removeprefix(f"{job.subject} ")
     return job.job_id or ""

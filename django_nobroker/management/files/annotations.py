@@ -37,7 +37,7 @@ def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
     wanted = {}
     for name, parameter in plain_signature(function).parameters.items():
         try:
-            kinds = _kinds(typed._hint(function, name))
+            kinds = _kinds(typed.type_hint(function, name))
         except Exception:
             continue
         if Any in kinds:

@@ -221,13 +221,15 @@ class Column:
             [decimal] = self.decimals
             misfit = misfit or self.misfits.get(decimal)
         elif self.misfits:
+            # If each value fits some decimal separator but none fits all, name the later line.
             misfit = self.non_number or max(self.misfits.values())
         if misfit is None:
             return None
         kind = self.wanted.kind.__name__
+        treated_as = "text" if self.type == "text" else "numeric"
         note = (
-            f"Column {self.name!r:.80} is treated as {'text' if self.type == 'text' else 'numeric'}"
-            f", although the task asks for {kind}: line {misfit.line} contains {misfit.text!r:.80}."
+            f"Column {self.name!r:.80} is treated as {treated_as}, although the task asks for "
+            f"{kind}: line {misfit.line} contains {misfit.text!r:.80}."
         )
         if self.non_boolean and self.type == "text":
             note += " Write true or false, because the text 'False' counts as true."

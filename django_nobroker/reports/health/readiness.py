@@ -86,7 +86,7 @@ def lost_subjects(alias: str) -> Iterator[str]:
         yield (
             f"{count} unfinished job(s) have a subject that starts with '{label}:', but there is "
             "no such model. If it was renamed or moved, update their subjects in a migration, or "
-            "filter(subject=...) will miss them."
+            "filter(subject=...) will miss them. If these subjects are plain strings, ignore this."
         )
 
 

@@ -55,7 +55,7 @@ class Keys(Formatter):
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
         secret_keys = conf.current().secret_keys
-        # The stored names of keys hash the numbers of tokens too, and must not change.
+        # Hash counts such as max_tokens=500 too, or the names of stored keys would change.
         if secrets := masks.secrets_in({field_name: value}, secret_keys, with_counts=True):
             if self._hashes_all or _has_listed_key({field_name: value}, secret_keys):
                 return _digest(value), used

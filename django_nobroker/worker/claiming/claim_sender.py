@@ -152,17 +152,17 @@ class ClaimSender:
         elif claim.payloads:
             self._search.forget(lane)
         claim = replace(claim, since=since, until=until)
-        claimed = self._send(claim)
-        if claimed.jobs or claimed.held:
+        result = self._send(claim)
+        if result.jobs or result.held:
             if is_search:
                 self._search.found(lane, until)
-            return claimed
+            return result
         if not claim.free and self._is_last_attempt(claim):
             self._claimed_jobs.prefetch.reset()
             raise NeedsFreeSlot
         if is_search:
             self._search.found_none(lane, until)
-        return claimed
+        return result
 
     def _claim_for(self, lane: Lane, count: int) -> sql.ClaimQuery | None:
         """Return the claim of a lane's first jobs, or None if this worker can run none of them."""
@@ -205,10 +205,10 @@ class ClaimSender:
         task_gates = self._context.paused.controls.task_gates
         if not task_gates:
             return ClaimResult(transitions.lease(self._alias, claim))
-        claimed = lease_or_hold(self._alias, claim, task_gates)
-        if claimed.held:
+        result = lease_or_hold(self._alias, claim, task_gates)
+        if result.held:
             self._note_held(claim.lane)
-        return claimed
+        return result
 
     def _note_held(self, lane: Lane) -> None:
         """Poll again at once, with a round for the held jobs. Other queues get their turn first."""

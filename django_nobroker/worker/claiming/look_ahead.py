@@ -62,12 +62,12 @@ class LookAhead:
         """Search a lane from its start next time."""
         self._searched.pop(lane, None)
 
-    def fill(self, lane: Lane, count: int, claimed: ClaimResult) -> list[Job]:
+    def fill(self, lane: Lane, count: int, result: ClaimResult) -> list[Job]:
         """Fill the rest of a claim that has held jobs, or keep its slots from later lanes."""
-        jobs = claimed.jobs
+        jobs = result.jobs
         is_searched = True
         if not lane.isolated:
-            jobs, is_searched = self._search(lane, count, claimed)
+            jobs, is_searched = self._search(lane, count, result)
         if len(jobs) == count:
             return jobs
         self.is_unfinished = True
@@ -83,12 +83,12 @@ class LookAhead:
         self._polled_again.add(lane)
         raise HasHeldJobs
 
-    def _search(self, lane: Lane, count: int, claimed: ClaimResult) -> tuple[list[Job], bool]:
+    def _search(self, lane: Lane, count: int, result: ClaimResult) -> tuple[list[Job], bool]:
         """Lease from behind the jobs that are yet to be held: reading is faster than holding.
 
         Return all jobs of the claim, and whether the search has reached the end of the lane.
         """
-        jobs, held = claimed
+        jobs, held = result
         for _ in range(WINDOWS):
             claim = self._claim_for(lane, count - len(jobs))
             if claim is None or not claim.count:

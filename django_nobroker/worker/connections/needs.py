@@ -40,7 +40,7 @@ def log_connection_needs(
             needed,
         )
     with suppress(Error):
-        # Only if already connected: this hint must not delay start-up.
+        # Don't connect just for this hint.
         if connection.connection is not None and sql.has_pooler(connection):
             logger.info(
                 "The database %r is behind a pooler. In session mode, allow %s connections for "
@@ -60,6 +60,8 @@ def _warn_of_server_limit(
         return
     if connection.connection is None:
         sql.open_connection(connection, lambda driver: None)
+    if sql.has_pooler(connection):
+        return
     limit = dialect.connection_limit(connection)
     if limit is not None and processes * (concurrency + sql.OWN) > limit:
         logger.warning(

@@ -4,7 +4,7 @@ A thread needs one of N *places* to be connected. It gets that place's session f
 or else opens a new one, so there are at most N sessions. `borrowing` is the thread's side of this.
 
 Threads that wait don't poll, because there may be thousands. A place is handed to the first in
-line, and the watcher calls `Sharing.check` for whatever depends on time.
+line, and the watcher calls `SessionPools.check` for whatever depends on time.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class IdleSession(NamedTuple):
             self.session.driver.close()
 
 
-class SharedSessions:
+class SessionPool:
     """The places and the idle sessions of one database. Thread-safe."""
 
     def __init__(self, alias: str, size: int) -> None:
@@ -116,7 +116,7 @@ class SharedSessions:
                 return
             first, holders = self._line[0], self._holders.copy()
             oldest = next(iter(holders))
-            is_stalled = now - self._moved_at >= first.patience()
+            is_stalled = now - self._moved_at >= first.max_wait()
             if is_stalled:
                 # The holders may be waiting for a job in line. The oldest keeps its session, but
                 # no longer counts, so the limit is exceeded until it has finished.
@@ -177,23 +177,23 @@ class SharedSessions:
         sql.call_all([log], timeout=0)
 
 
-class Sharing:
-    """The `SharedSessions` of each database, for one run of a worker."""
+class SessionPools:
+    """The `SessionPool` of each database, for one run of a worker."""
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._by_alias: dict[str, SharedSessions] = {}
+        self._by_alias: dict[str, SessionPool] = {}
 
-    def sessions_of(self, alias: str) -> SharedSessions:
-        """Return those of a database."""
-        return self._by_alias.setdefault(alias, SharedSessions(alias, self._size))
+    def pool_of(self, alias: str) -> SessionPool:
+        """Return the pool of a database."""
+        return self._by_alias.setdefault(alias, SessionPool(alias, self._size))
 
     def check(self) -> None:
-        """See `SharedSessions.check`. The watcher calls this several times a second."""
-        for sessions in list(self._by_alias.values()):
-            sessions.check()
+        """See `SessionPool.check`. The watcher calls this several times a second."""
+        for pool in list(self._by_alias.values()):
+            pool.check()
 
     def close(self) -> None:
-        """See `SharedSessions.close`."""
-        for sessions in list(self._by_alias.values()):
-            sessions.close()
+        """See `SessionPool.close`."""
+        for pool in list(self._by_alias.values()):
+            pool.close()

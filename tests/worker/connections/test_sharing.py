@@ -79,8 +79,8 @@ class SharingTestCase(Quiet, TransactionTestCase):
         self.assertIsNone(self.up.error)
 
     @property
-    def sessions(self):
-        return self.up.worker._latest_run.context.sharing.sessions_of("default")
+    def pool(self):
+        return self.up.worker._latest_run.context.session_pools.pool_of("default")
 
     def pause_sync(self):
         self.paused.set()
@@ -99,9 +99,9 @@ class SharingTestCase(Quiet, TransactionTestCase):
 
     def start_waiting(self, name="look", **options):
         """Return a job that waits for a connection."""
-        before = len(self.sessions._line)
+        before = len(self.pool._line)
         job = self.queue.enqueue(name, **options)
-        eventually(lambda: len(self.sessions._line) > before)
+        eventually(lambda: len(self.pool._line) > before)
         return job
 
     def assert_succeed(self, *jobs):
@@ -268,7 +268,7 @@ class KeepingTests(SharingTestCase):
         ):
             jobs = self.start(name), self.start_waiting()
             eventually(lambda: logs.output)
-            self.sessions.check()
+            self.pool.check()
             self.resume.set()
             self.assert_succeed(*jobs)
         [line] = logs.output
@@ -435,7 +435,7 @@ class WaitingTests(SharingTestCase):
         with self.working():
             self.start("set_tenant")
             job = self.start_waiting(timeout=HOUR)
-            claimed = self.sessions._line[0]._claimed()
+            claimed = self.pool._line[0]._claimed()
             # Its clock stops just after it has joined the line.
             eventually(lambda: claimed.own_time == claimed.own_time)
             claimed.time_limit = claimed.own_time + 0.001
@@ -465,7 +465,7 @@ class WaitingTests(SharingTestCase):
                 await Group.objects.acreate(name="cleaned")
 
         self.clean_up = clean_up
-        with self.working(), mock.patch.object(borrowing, "ABORTED_PATIENCE", 0.0):
+        with self.working(), mock.patch.object(borrowing, "ABORTED_WAIT", 0.0):
             holder, job = self.start("set_tenant"), self.start_waiting("clean_up")
             Job.objects.filter(pk=job.pk).cancel(terminate=True)
             eventually(Group.objects.exists)
@@ -566,7 +566,7 @@ class PoolTests(SharingTestCase):
             eventually(lambda: len(self.seen) == 4)
             self.resume.set()
             self.assert_succeed(*jobs)
-            self.assertEqual(self.sessions._idle, [])
+            self.assertEqual(self.pool._idle, [])
         self.assertEqual(len(set(self.seen)), 1)
 
     def test_pool_does_not_get_a_changed_session(self):
