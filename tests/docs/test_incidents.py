@@ -44,10 +44,15 @@ def commands(heading):
     return [shlex.split(line) for line in lines]
 
 
+def inline_commands(heading, **values):
+    """Return the arguments of each command in a section's prose, with values for placeholders."""
+    lines = re.findall(r"`nobroker (.*?)`", section(heading))
+    return [[values.get(word, word) for word in line.split()] for line in lines]
+
+
 def inline_command(heading, **values):
-    """Return the arguments of the command in a section's prose, with values for placeholders."""
-    [line] = re.findall(r"`nobroker (.*?)`", section(heading))
-    return [values.get(word, word) for word in line.split()]
+    [arguments] = inline_commands(heading, **values)
+    return arguments
 
 
 def follow(heading):
@@ -58,7 +63,7 @@ def follow(heading):
 def follow_reference(verb):
     """Run the example of a verb in the reference of commands."""
     text = page("docs/reference/commands.md").text
-    [line] = re.findall(rf"\$ python3 manage.py nobroker ({verb} .*)", text)
+    [line] = re.findall(rf"(?:manage.py |`)nobroker ({verb} [^`\n]+)", text)
     nobroker(*shlex.split(line))
 
 
@@ -105,7 +110,7 @@ class IncidentGuideTests(Quiet, TestCase):
     def test_urgent_job_overtakes_a_flood(self):
         self.newsletter.enqueue_many([((), {})] * 20)
         self.charge.enqueue()
-        follow("Get urgent jobs past a flood")
+        nobroker(*inline_command("Get urgent jobs past a flood"))
         self.assertEqual(self.leased(), ["charge", "newsletter"])
 
     def test_only_one_customers_jobs_are_cancelled_and_restored(self):
@@ -125,7 +130,7 @@ class IncidentGuideTests(Quiet, TestCase):
     def test_nothing_runs_in_a_paused_queue(self):
         self.charge.enqueue()
         runs = []
-        for arguments in commands("Stop everything for maintenance"):
+        for arguments in inline_commands("Stop everything for maintenance", QUEUE="default"):
             nobroker(*arguments)
             runs.append(run_due().succeeded)
         self.assertEqual(runs, [0, 1])
