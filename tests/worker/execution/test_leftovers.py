@@ -12,7 +12,7 @@ from django_nobroker.worker import shutdown
 from django_nobroker.worker.claimed import LeaseState
 from django_nobroker.worker.execution import leftovers, timeouts
 from tests.support.rows import HOUR
-from tests.support.work import DEADLINE, Quiet, eventually, fresh, work
+from tests.support.work import DEADLINE, Quiet, eventually, fresh, run, work, worker
 from tests.worker.limits import claim_of, pass_limit, reach_limit
 
 TAGS = ["runtime"]
@@ -95,6 +95,20 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
 
         self.run_beside_endless_task(reject)
         self.assertIn("Reject", fresh(self.job).error_class)
+
+    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    @mock.patch.object(leftovers, "STOP_CHECK", 0.01)
+    def test_stop_ends_the_wait(self):
+        async def handler(job):
+            self.tasks.append(asyncio.create_task(keep_alive()))
+            asyncio.get_running_loop().call_soon(stopping.stop)
+            raise Reject
+
+        stopping = worker(handler, shutdown_timeout=DEADLINE / 2)
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            run(stopping)
+        self.assertIn("still run", logs.output[0])
+        self.assertEqual(fresh(self.job).state, "dead")
 
     @mock.patch.object(leftovers, "FAILED_WAIT", 0.01)
     def test_attempt_that_has_lost_its_lease_does_not_wait(self):
