@@ -295,6 +295,17 @@ class WorkerTests(Calls, TransactionTestCase):
         self.assert_outcome("dead", a=1, c=1)
         self.assert_saved("a", "c")
 
+    def test_each_run_makes_a_call_if_the_worker_always_reaches_its_limit_first(self):
+        def handler(job):
+            self.worker._latest_run.context.stop_at_limit()
+            self.pay(job, "a")
+            self.pay(job, "b")
+
+        self.work(handler)
+        self.assert_outcome("ready", a=1)
+        self.work(handler)
+        self.assert_outcome("done", a=1, b=1)
+
     def test_stop_saves_calls_under_way_and_begins_no_other(self):
         async def handler(job):
             async with asyncio.TaskGroup() as group:

@@ -32,6 +32,7 @@ class WorkerCheckpoints(Checkpoints):
     _suspension: Suspend | None = None
     # The deadlock or serialization failure that last rolled back a checkpoint.
     _conflict: Error | None = None
+    _has_saved_call = False
 
     def __init__(self, claimed: ClaimedJob) -> None:
         super().__init__(claimed.job, claimed.options.visibility_timeout)
@@ -122,8 +123,13 @@ class WorkerCheckpoints(Checkpoints):
     def before_call(self) -> None:
         self._raise_pending()
         self._suspend_if_over()
-        self._suspend_if_stopping()
+        # A job may pass a limit such as --max-memory in every run, before its first call.
+        if self._has_saved_call or self._claimed.is_worker_told_to_stop:
+            self._suspend_if_stopping()
         super().before_call()
+
+    def remembered(self) -> None:
+        self._has_saved_call = True
 
     def suspend(self, seconds: float, message: str | None = None) -> None:
         self._suspension = Suspend(seconds, message)
