@@ -368,6 +368,19 @@ class KeepingTests(SharingTestCase):
             self.assert_succeed(*self.queue.enqueue_many(range(3)))
         self.assertEqual(self.seen, [0, 0, 0])
 
+    def test_async_job_leaves_nothing_on_the_connection_of_the_next(self):
+        def set_attribute():
+            self.seen.append(getattr(connection, "customer", None))
+            connection.customer = "acme"
+            ask(SESSION)
+
+        async def handler(job):
+            await sync_to_async(set_attribute)()
+
+        with self.working(handler, concurrency=1):
+            self.assert_succeed(*self.queue.enqueue_many(range(3)))
+        self.assertEqual(self.seen, [None] * 3)
+
     def test_middleware_keeps_the_session_only_if_it_changes_it(self):
         async def read_tenant(job):
             self.seen.append(await aask(TENANT) or None)
