@@ -64,7 +64,14 @@ class Converter:
 
     def dump_result(self, given: Any) -> Any:
         """Return the stored form of a result. It may be lossy, because the work is done."""
-        return self._dump(self.load(given))
+        try:
+            return self._dump(self.load(given))
+        except SerializationError:
+            raise
+        except Exception as error:
+            # Pydantic passes on a validator's other errors, and a retry would repeat the work.
+            kind = type(error).__name__
+        raise SerializationError(f"has made a validator raise {kind}")
 
     def _dump(self, value: Any) -> Any:
         try:

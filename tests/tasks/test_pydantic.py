@@ -213,6 +213,18 @@ class ResultTests(PydanticTestCase):
         self.assertIn("the return value is not valid: string_type at key", job.last_error)
         self.assertNotIn(SECRET, job.last_error)
 
+    def test_any_error_of_the_results_validator_is_permanent(self):
+        forget_annotations()
+        self.addCleanup(forget_annotations)
+        broken = Annotated[dict, AfterValidator(lambda login: {}[login["key"]])]
+        self.enterContext(mock.patch.dict(log_in.func.__annotations__, {"return": broken}))
+        log_in.enqueue(True)
+        run_due()
+        job = Job.objects.get()
+        self.assertEqual((job.state, job.attempts), ("dead", 1))
+        self.assertIn("a validator raise KeyError", job.last_error)
+        self.assertNotIn(SECRET, job.last_error)
+
     def test_unusable_return_annotation_is_refused_before_the_work(self):
         forget_annotations()
         self.enterContext(mock.patch.dict(log_in.func.__annotations__, {"return": Unfinished}))
