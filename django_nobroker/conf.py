@@ -282,6 +282,10 @@ def _parsed() -> tuple[Settings, list[Problem]]:
     return Settings(**values), found
 
 
+# Options of nobroker_work that other queues take as settings.
+WORKER_OPTIONS = ("CONCURRENCY", "POLL_INTERVAL", "PREFETCH", "PROCESSES", "SHARED_CONNECTIONS")
+
+
 def _parse_keys(
     raw: Any, keys: Mapping[str, tuple[Parser, str]], where: str, found: list[Problem]
 ) -> dict[str, Any]:
@@ -294,6 +298,9 @@ def _parse_keys(
                 values[key.lower()] = parse(value, f"{where}[{key!r}]")
         else:
             message = f"{where} has an unknown key {key!r}. Valid keys are {', '.join(keys)}."
+            if key in WORKER_OPTIONS:
+                option = key.lower().replace("_", "-")
+                message += f" This is an option of the worker: nobroker_work --{option}."
             found.append(Problem("nobroker.E002", message))
     return values
 

@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from django.db import IntegrityError, connections, transaction
+from django.utils.asyncio import async_unsafe
 
 from .. import compat, sql
 from ..clock import Now
@@ -41,6 +42,10 @@ class BaseCheckpoints:
         """The job's database."""
         return sql.database(self.job._state.db)
 
+    @async_unsafe(
+        "In an async task, await the async form of the job's method, such as job.aremember(), "
+        "job.astep() or job.asleep()."
+    )
     def begin(self, name: str, kind: Step.Kind) -> Step:
         """Return the stored step with this name, or an unsaved one."""
         if not isinstance(name, str):

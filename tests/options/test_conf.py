@@ -85,6 +85,7 @@ class ProblemTests(SimpleTestCase):
 
     def test_unknown_keys_are_errors_with_suggestions(self):
         self.assertProblem({"MAX_ATEMPTS": 1}, "nobroker.E002", "MAX_ATEMPTS", "MAX_ATTEMPTS")
+        self.assertProblem({"CONCURRENCY": 5}, "nobroker.E002", "nobroker_work --concurrency")
         self.assertProblem({"HANDLERS": "a.b"}, "nobroker.E002", "HANDLERS")
         self.assertProblem({"QUEUES": {"a": {"X": 1}}}, "nobroker.E002", "['a']", "'X'")
 

@@ -47,6 +47,14 @@ class Calls(Quiet):
 
 @override_settings(NOBROKER=RETRY_AT_ONCE)
 class ResultTests(Calls, TestCase):
+    def test_sync_form_in_an_async_handler_names_the_async_one(self):
+        async def handler(job):
+            self.pay(job, "a")
+
+        work(handler)
+        self.assert_outcome("dead")
+        self.assertIn("job.aremember()", fresh(self.job).last_error)
+
     def test_retry_gets_the_result_without_a_call(self):
         def handler(job):
             answers.append(self.pay(job, "a"))
