@@ -12,7 +12,7 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import ordinary, realistic, rounds, summary
+from benchmarks import ordinary, realistic, rounds, slow_calls, summary
 from benchmarks.handlers.setups import AIMS, SETUPS
 
 OURS = "django-nobroker"
@@ -59,6 +59,12 @@ def comparison(workload, aim, key, write=rounds.number):
     return "{} (Celery: {})".format(*map(write, medians))
 
 
+def thousand_calls(key, summarize):
+    results = stored("slow-calls")["slots"]["1000"]
+    figures = {name: summarize(result[name][key] for result in results) for name in results[0]}
+    return beside_best_peer(figures, OURS, min)
+
+
 def no_op_rate(database):
     results = stored("published")["rounds"]
     names = [name for name in results[0] if name.endswith(f"@{database}")]
@@ -95,6 +101,9 @@ class ReadmeTests(SimpleTestCase):
             "{} ms {}, or {} ms with a concurrency limit {}".format(
                 *server_time("ordinary"), *server_time("limits-4")
             ),
+            "{} {}, on {} connections {}".format(
+                *thousand_calls("seconds", median), *thousand_calls("connections", max)
+            ),
             "{} on PostgreSQL {}, {} on MariaDB {}, {} on SQLite {}".format(
                 *no_op_rate("postgresql"), *no_op_rate("mysql"), *no_op_rate("sqlite")
             ),
@@ -102,9 +111,17 @@ class ReadmeTests(SimpleTestCase):
         self.assertEqual([result for _what, result in self.rows], expected)
 
     def test_version_is_the_one_that_was_measured(self):
-        for name in ("ordinary", "limits-4", "realistic", "published"):
+        traffic, calls, no_ops = (what for what, _result in self.rows)
+        labels = {
+            "realistic": self.header[0],
+            "ordinary": traffic,
+            "limits-4": traffic,
+            "slow-calls": calls,
+            "published": no_ops,
+        }
+        for name, label in labels.items():
             with self.subTest(name):
-                self.assertIn(f"Version {stored(name)['packages'][OURS]},", self.header[0])
+                self.assertIn(stored(name)["packages"][OURS], label)
 
 
 class ManualTests(SimpleTestCase):
@@ -112,9 +129,21 @@ class ManualTests(SimpleTestCase):
         def traffic(*names):
             return [ordinary.table(stored(name)) for name in names]
 
+        def calls(*names):
+            return [
+                slow_calls.table(results)
+                for name in names
+                for results in stored(name)["slots"].values()
+            ]
+
         rows, computing = map(realistic.table, stored("realistic")["workloads"].values())
         pages = {
-            "docs/explanation/benchmarks.md": [*traffic("ordinary", "limits-4"), rows],
+            "docs/explanation/benchmarks.md": [
+                *traffic("ordinary", "limits-4"),
+                rows,
+                *calls("slow-calls"),
+            ],
+            "benchmarks/results/slow-calls.md": calls("slow-calls-many", "slow-calls-processes"),
             "benchmarks/results/ordinary.md": traffic(
                 "ordinary-mysql", "ordinary-sqlite", "limits-10"
             ),
