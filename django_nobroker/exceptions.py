@@ -12,6 +12,9 @@ class NobrokerError(Exception):
 class SerializationError(NobrokerError, ValueError):
     """JSON cannot hold the payload exactly, or it is too large; nothing was written."""
 
+    # What is wrong with a task's argument, without the task's name. Empty for other values.
+    reason = ""
+
 
 class JobNotFound(NobrokerError, ObjectDoesNotExist):
     """No job has this id or key."""

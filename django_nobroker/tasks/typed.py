@@ -137,14 +137,16 @@ def _convert(
         try:
             return direction(codec)(value)
         except SerializationError as error:
-            message = f"{task.module_path}: the argument {name!r} {error}."
-            raise SerializationError(message) from None
+            reason = f"the argument {name!r} {error}"
         except (ArithmeticError, TypeError, ValueError):
             # Leave out the value, which may be a secret.
-            raise SerializationError(
-                f"{task.module_path}: the {type(value).__name__} given for the parameter "
-                f"{name!r} is not a valid {codec.label}."
-            ) from None
+            reason = (
+                f"the {type(value).__name__} given for the parameter {name!r} is not a valid "
+                f"{codec.label}"
+            )
+        refusal = SerializationError(f"{task.module_path}: {reason}.")
+        refusal.reason = reason
+        raise refusal from None
 
     return (
         [convert(index, value, "*") for index, value in enumerate(args)],

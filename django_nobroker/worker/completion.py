@@ -66,7 +66,7 @@ class Completion(Event):
         policy, kind = self.claimed.handler.policy, type(self.error)
         if issubclass(kind, StepError) or self.claimed.fault is Fault.PERMANENT:
             return ""
-        if self.claimed.outcomes_in(self.error, Reject):
+        if self.claimed.exceptions_of_kind(self.error, Reject):
             return ""
         if not policy.given:
             # The policy is an adapter's. Celery tasks, for example, have neither option.

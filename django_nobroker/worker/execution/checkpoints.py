@@ -54,7 +54,7 @@ class WorkerCheckpoints(Checkpoints):
         if issubclass(type(error), BaseExceptionGroup):
             # An exception class of the user's own may raise when it is inspected.
             with suppress(Exception):
-                if snoozes := self._claimed.outcomes_in(error, Snooze):
+                if snoozes := self._claimed.exceptions_of_kind(error, Snooze):
                     return max(snoozes, key=lambda snooze: (snooze.seconds, bool(snooze.pause)))
         if type(error) is TimeoutError:
             with suppress(Error):
