@@ -236,18 +236,28 @@ def _annotations(function: Any) -> dict[str, Any]:
     return inspect.get_annotations(function)
 
 
+def unwrapped(hint: Any, aliases: tuple[Any, ...] = ()) -> tuple[Any, tuple[Any, ...]]:
+    """Return the type inside `NewType`, `Annotated` and aliases, and the aliases seen so far.
+
+    Pass those on with the type's arguments. An alias inside itself stands for Any.
+    """
+    if isinstance(hint, NewType):
+        return unwrapped(hint.__supertype__, aliases)
+    if get_origin(hint) is Annotated:
+        return unwrapped(get_args(hint)[0], aliases)
+    if type(hint).__name__ != "TypeAliasType":
+        return hint, aliases
+    if hint in aliases:
+        return Any, aliases
+    return unwrapped(hint.__value__, (*aliases, hint))
+
+
 def _codec(hint: Any, aliases: tuple[Any, ...] = ()) -> Codec | None:
     """Return the codec for an annotation, or None if its values are plain JSON."""
-    if isinstance(hint, NewType):
-        return _codec(hint.__supertype__, aliases)
-    if type(hint).__name__ == "TypeAliasType":
-        # An alias may refer to itself, as one for any JSON value does.
-        return None if hint in aliases else _codec(hint.__value__, (*aliases, hint))
+    hint, aliases = unwrapped(hint, aliases)
     if isinstance(hint, type):
         return _enum(hint) if issubclass(hint, Enum) else SCALARS.get(hint)
     origin, args = get_origin(hint), get_args(hint)
-    if origin is Annotated:
-        return _codec(args[0], aliases)
     codecs = [codec for arg in args if (codec := _codec(arg, aliases))]
     if not codecs:
         return None

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NewType, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Literal, Union, get_args, get_origin
 
 from django_nobroker.policies import policy_of
 from django_nobroker.tasks import typed
@@ -72,17 +72,12 @@ def misfits(wanted: Mapping[str, Wanted], kwargs: Mapping[str, Any]) -> Iterator
             yield name, "is not text, although the task asks for str. Put it in quotes."
 
 
-def _kinds(hint: Any) -> set[Any]:
+def _kinds(hint: Any, aliases: tuple[Any, ...] = ()) -> set[Any]:
     """Return the types that an annotation allows, without their arguments."""
+    hint, aliases = typed.unwrapped(hint, aliases)
     origin, args = get_origin(hint), get_args(hint)
-    if isinstance(hint, NewType):
-        return _kinds(hint.__supertype__)
-    if type(hint).__name__ == "TypeAliasType":
-        return _kinds(hint.__value__)
-    if origin is Annotated:
-        return _kinds(args[0])
     if origin in (Union, UnionType):
-        return {kind for arg in args for kind in _kinds(arg)}
+        return {kind for arg in args for kind in _kinds(arg, aliases)}
     if origin is Literal:
         return {kind for value in args for kind in _kinds(type(value))}
     if isinstance(hint, type) and issubclass(hint, str):
