@@ -14,6 +14,8 @@ class SerializationError(NobrokerError, ValueError):
 
     # What is wrong with a task's argument, without the task's name. Empty for other values.
     reason = ""
+    # The name of the task's parameter. Empty for other values.
+    parameter = ""
 
 
 class JobNotFound(NobrokerError, ObjectDoesNotExist):

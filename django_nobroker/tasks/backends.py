@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 from django.conf import global_settings, settings
@@ -17,9 +18,17 @@ def is_unconfigured() -> bool:
     return getattr(settings, "TASKS", None) is getattr(global_settings, "TASKS", None)
 
 
-def advice_on_queue(backend: Any, refusal: str) -> str:
+def advice_on_queue(task: Any, refusal: Exception) -> str:
     """Return the sentences to add if a backend has refused a task because of its queue."""
-    if not refusal.endswith("is not valid for backend."):
+    backend = task.get_backend()
+    if not backend.queues or task.queue_name in backend.queues:
+        return ""
+    # Django's error has no field for its cause, so see whether the task passes with any queue.
+    lenient = copy.copy(backend)
+    lenient.queues = set()
+    try:
+        lenient.validate_task(task)
+    except type(refusal):
         return ""
     if is_unconfigured():
         return f" There is no TASKS setting. {ADD_TASKS}"

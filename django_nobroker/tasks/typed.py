@@ -66,11 +66,17 @@ class Codec(NamedTuple):
 
 
 def dump(task: Task[..., Any], args: Iterable[Any], kwargs: Mapping[str, Any]) -> Arguments:
-    """Return the arguments as they are stored; raise TypeError if one has the wrong type."""
+    """Return the arguments as they are stored.
+
+    If one has the wrong type, raises a TypeError whose `parameter` names it.
+    """
     try:
         return _convert(task, args, kwargs, lambda codec: codec.dump)
     except SerializationError as error:
-        raise TypeError(str(error)) from None
+        # Not a subclass, because a job's errors are stored under the name of their class.
+        refusal: Any = TypeError(str(error))
+        refusal.parameter = error.parameter
+        raise refusal from None
 
 
 def load(task: Task[..., Any], args: Iterable[Any], kwargs: Mapping[str, Any]) -> Arguments:
@@ -146,6 +152,7 @@ def _convert(
             )
         refusal = SerializationError(f"{task.module_path}: {reason}.")
         refusal.reason = reason
+        refusal.parameter = name
         raise refusal from None
 
     return (

@@ -52,12 +52,11 @@ def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
     return wanted
 
 
-def format_hint(task: Task[..., Any], refusal: str) -> str:
+def format_hint(task: Task[..., Any], refusal: Exception) -> str:
     """Return a sentence that names the format, if a refusal is about a date or time."""
-    for name, wanted in wanted_by(task).items():
-        is_refused = f"parameter {name!r} is not" in refusal or f"argument {name!r} is" in refusal
-        if is_refused and wanted.kind in FORMATS:
-            return f" Write it as {FORMATS[wanted.kind]}."
+    wanted = wanted_by(task).get(getattr(refusal, "parameter", ""))
+    if wanted and wanted.kind in FORMATS:
+        return f" Write it as {FORMATS[wanted.kind]}."
     return ""
 
 

@@ -324,7 +324,7 @@ def checked_call(task: Any, arguments: Arguments, prefix: str = "") -> Arguments
     try:
         check_arguments(task, *typed.dump(task, *arguments))
     except (TypeError, ValueError) as error:
-        raise QueueError(f"{prefix}{error}{format_hint(task, str(error))}") from None
+        raise QueueError(f"{prefix}{error}{format_hint(task, error)}") from None
     return arguments
 
 
