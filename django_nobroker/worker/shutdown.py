@@ -128,7 +128,7 @@ class Shutdown:
             lambda: self._run.claiming.join(self._time_left()),
             # After the claimer, whose last jobs may have come too late to be released.
             self._log_abandoned,
-            self._context.shared.close,
+            self._context.housekeeping.close,
         )
 
     def _time_left(self) -> float:

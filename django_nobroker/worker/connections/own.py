@@ -18,8 +18,8 @@ from ...output.repeats import RepeatLog
 from ...sql import refusals
 from ...sql.refusals import one_line
 from ...transitions.conflicts import retry_on_conflict
+from .housekeeping import HousekeepingConnection
 from .query_timeout import QueryTimeout
-from .shared_connection import SharedConnection
 from .shortage import LONGEST_RETRY, shortage_of
 from .thread_connection import discard
 from .write_lock import write_lock
@@ -55,12 +55,12 @@ class Refused(Exception):
 
 
 class WorkerConnection:
-    """Runs the database work of one thread of a worker, on its own or a shared connection."""
+    """Runs the database work of one thread of a worker, on its own or the housekeeping connection."""
 
     def __init__(
         self,
         alias: str,
-        shared: SharedConnection | None = None,
+        housekeeping: HousekeepingConnection | None = None,
         share_wait: float | None = None,
         *,
         activity: str = "saving outcomes",
@@ -76,8 +76,8 @@ class WorkerConnection:
         # Whether the end of the current outage is to be logged.
         self._logs_recovery = False
         self._share_wait = share_wait
-        self._shared = shared or SharedConnection(alias)
-        # Whether it uses the shared connection only during a shortage.
+        self._housekeeping = housekeeping or HousekeepingConnection(alias)
+        # Whether it uses the housekeeping connection only during a shortage.
         self._prefers_own = prefers_own
         self._query_timeout = QueryTimeout()
         self._pause = 0.0
@@ -114,7 +114,7 @@ class WorkerConnection:
         return self.run(attempt)
 
     def close_spare(self) -> None:
-        """Close this thread's own connection, if it is to use the shared one."""
+        """Close this thread's own connection, if it is to use the housekeeping one."""
         if connections[self.alias].connection is not None:
             with self._borrow():
                 pass
@@ -122,7 +122,7 @@ class WorkerConnection:
     def _borrow(self) -> AbstractContextManager[None]:
         if self._prefers_own and not shortage_of(self.alias).is_active:
             return nullcontext()
-        return self._shared.borrow(self._share_wait)
+        return self._housekeeping.borrow(self._share_wait)
 
     def _run(self, work: Callable[[], Result]) -> Result:
         try:

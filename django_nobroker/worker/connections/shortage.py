@@ -4,12 +4,13 @@ A shortage lasts until a minute after the last refusal. Who holds a connection:
 
     holder            usually                    in a shortage        if it is refused one
     ----------------  -------------------------  -------------------  ---------------------------
-    renewer,          the shared one, always; a  the same             retries, ahead of the jobs
+    renewer,          `housekeeping`, always; a  the same             retries, ahead of the jobs
     maintenance       spare while that is busy
-    claimer           its own; with one slot,    the shared one       the same
-                      the shared one
-    completer         its own; with one slot     the shared one       the same
-                      and a listener, the shared
+    claimer           its own; with one slot,    `housekeeping`       the same
+                      `housekeeping`
+    completer         its own; `housekeeping`    `housekeeping`       the same
+                      with one slot and a
+                      listener
     listener          its own, always            none                 leaves the worker to poll
     a sync job's      until idle for a minute;   until the job ends   waits in line, then raises
     thread            the last one, always
@@ -76,7 +77,7 @@ OTHERS_FIRST_FOR = 2 * LONGEST_RETRY
 class Waiter(Protocol):
     """A thread that may wait for a connection."""
 
-    def is_stopping(self) -> bool:
+    def was_told_to_stop(self) -> bool:
         """Return whether its worker has been told to stop."""
 
     def holds_scarce(self) -> bool:
@@ -232,7 +233,7 @@ class Shortage:
         return True
 
     def _may_wait(self, waiter: Waiter, arrived: float) -> bool:
-        if self.is_starved and (waiter.is_stopping() or waiter.holds_scarce()):
+        if self.is_starved and (waiter.was_told_to_stop() or waiter.holds_scarce()):
             return False
         return monotonic() < max(arrived, self._stalled_since) + LONGEST_WAIT
 

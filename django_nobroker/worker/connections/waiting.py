@@ -89,8 +89,8 @@ class ThreadWaiter:
             if self._scoped is not None:
                 self._scoped.clock.end_wait()
 
-    def is_stopping(self) -> bool:
-        return self._thread.is_stopping()
+    def was_told_to_stop(self) -> bool:
+        return self._thread.was_told_to_stop()
 
     def holds_scarce(self) -> bool:
         if self._scoped is None:

@@ -7,9 +7,9 @@ from unittest import mock
 from django.db import OperationalError, connections
 from django.test import TransactionTestCase, tag
 
-from django_nobroker.worker.connections import shared_connection as module
+from django_nobroker.worker.connections import housekeeping as module
+from django_nobroker.worker.connections.housekeeping import HousekeepingConnection
 from django_nobroker.worker.connections.own import Unreachable, WorkerConnection
-from django_nobroker.worker.connections.shared_connection import SharedConnection
 from django_nobroker.worker.connections.thread_connection import take_own
 from tests.support.work import DEADLINE, Quiet
 
@@ -23,16 +23,16 @@ def session():
 class SharingTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
-        self.shared = SharedConnection("default")
-        self.shared.start()
-        self.addCleanup(self.shared.close)
+        self.housekeeping = HousekeepingConnection("default")
+        self.housekeeping.start()
+        self.addCleanup(self.housekeeping.close)
         self.first, self.second = self.thread(), self.thread()
 
     def thread(self):
         """Return a function that runs database work on a thread like those of a worker."""
         pool = self.enterContext(ThreadPoolExecutor(1, initializer=take_own, initargs=["default"]))
         self.addCleanup(pool.submit, connections.close_all)
-        db = WorkerConnection("default", self.shared)
+        db = WorkerConnection("default", self.housekeeping)
         return lambda work: pool.submit(db.run, work)
 
     def test_threads_use_the_same_session(self):
@@ -52,7 +52,7 @@ class SharingTests(Quiet, TransactionTestCase):
         shared = self.first(session).result()
 
         def keep():
-            with self.shared.borrow():
+            with self.housekeeping.borrow():
                 kept.set()
                 free.wait(2 * DEADLINE)
 

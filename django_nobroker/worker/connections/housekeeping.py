@@ -13,11 +13,11 @@ from ... import sql
 from .shortage import shortage_of
 from .thread_connection import discard, is_own_thread, take_own
 
-# Seconds that a thread waits for a shared connection before it uses one of its own.
+# Seconds that a thread waits for the housekeeping connection before it uses one of its own.
 SHARE_WAIT = 0.5
 
 
-class SharedConnection:
+class HousekeepingConnection:
     """One connection for threads of a worker that are rarely busy at once.
 
     `shortage` lists those threads. One that would have to wait for long opens a spare connection,
@@ -41,12 +41,12 @@ class SharedConnection:
             yield
             return
         self._give_up_own()
-        own, shared = connections[self._alias], self._connection or connections[self._alias]
+        own, common = connections[self._alias], self._connection or connections[self._alias]
         try:
-            connections[self._alias] = shared
+            connections[self._alias] = common
             yield
         finally:
-            if connections[self._alias] is not shared and self._connection is shared:
+            if connections[self._alias] is not common and self._connection is common:
                 # It broke, and was discarded.
                 self.start()
             connections[self._alias] = own
@@ -54,10 +54,10 @@ class SharedConnection:
 
     def _give_up_own(self) -> None:
         """Close the calling thread's own connection, or share it if a new one may be refused."""
-        own, shared = connections[self._alias], self._connection
-        if shared in (None, own) or own.connection is None or not is_own_thread():
+        own, common = connections[self._alias], self._connection
+        if common in (None, own) or own.connection is None or not is_own_thread():
             return
-        if shared.connection is None and shortage_of(self._alias).is_active:
+        if common.connection is None and shortage_of(self._alias).is_active:
             own.inc_thread_sharing()
             self._connection = own
             take_own(self._alias)
@@ -75,7 +75,7 @@ class SharedConnection:
     def close(self) -> None:
         """Stop sharing, and close the connection unless a thread hangs on it."""
         if self._connection is not None and self._lock.acquire(timeout=SHARE_WAIT):
-            shared, self._connection = self._connection, None
+            common, self._connection = self._connection, None
             self._lock.release()
             with suppress(Error):
-                shared.close()
+                common.close()
