@@ -18,7 +18,7 @@ from . import unmanaged
 from .thread_connection import is_own_thread
 
 if TYPE_CHECKING:
-    from .managed import ThreadConnections
+    from .managed_thread import ThreadConnections
 
 
 class _ThisThread(threading.local):

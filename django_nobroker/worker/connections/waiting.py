@@ -14,7 +14,7 @@ from ...clock import monotonic
 from .shortage import shortage_of
 
 if TYPE_CHECKING:
-    from .managed import ThreadConnections
+    from .managed_thread import ThreadConnections
 
 
 class WaitClock:

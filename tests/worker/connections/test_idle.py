@@ -6,7 +6,7 @@ from unittest import mock
 from django.db import connections
 from django.test import TransactionTestCase, tag
 
-from django_nobroker.worker.connections import managed, registry
+from django_nobroker.worker.connections import idle_closer, managed_thread, registry
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
 from tests.support.roles import forget_shortages
@@ -18,14 +18,14 @@ class IdleCloserTests(TransactionTestCase):
         self.now, self.threads = 0.0, []
         self.enterContext(forget_shortages())
         self.enterContext(added_database(type(self)))
-        self.enterContext(mock.patch.object(managed, "monotonic", lambda: self.now))
+        self.enterContext(mock.patch.object(idle_closer, "monotonic", lambda: self.now))
         self.enterContext(mock.patch.object(registry, "threads", type(registry.threads)()))
 
     def run_job(self, *aliases, runs_jobs=True):
         """Connect on a new thread; return a function that makes that thread busy again."""
 
         def job():
-            with (thread := managed.ThreadConnections(runs_jobs=runs_jobs)):
+            with (thread := managed_thread.ThreadConnections(runs_jobs=runs_jobs)):
                 for alias in aliases:
                     connections[alias].ensure_connection()
             return thread
@@ -47,23 +47,23 @@ class IdleCloserTests(TransactionTestCase):
         self.run_job("default")
         self.run_job()
         self.assertEqual(self.open_after(1), [["default", "other"], ["default"], []])
-        self.assertEqual(self.open_after(managed.CLOSE_AFTER), [["other"], ["default"], []])
+        self.assertEqual(self.open_after(idle_closer.CLOSE_AFTER), [["other"], ["default"], []])
 
     def test_thread_that_runs_no_jobs_keeps_none(self):
         self.run_job("default")
         self.run_job("default", runs_jobs=False)
-        self.assertEqual(self.open_after(managed.CLOSE_AFTER), [["default"], []])
+        self.assertEqual(self.open_after(idle_closer.CLOSE_AFTER), [["default"], []])
 
     def test_busy_thread_is_neither_closed_nor_relied_on(self):
         self.run_job("default")
         begin_job = self.run_job("default")
         begin_job()
-        self.assertEqual(self.open_after(managed.CLOSE_AFTER), [["default"], ["default"]])
+        self.assertEqual(self.open_after(idle_closer.CLOSE_AFTER), [["default"], ["default"]])
 
     def test_connection_stays_open_if_a_job_begins_after_it_was_chosen(self):
         begin_job = self.run_job("default", runs_jobs=False)
         closer = self.threads[0].idle_closer
-        self.now += managed.CLOSE_AFTER
+        self.now += idle_closer.CLOSE_AFTER
         [chosen] = closer.surplus()
         with mock.patch.object(closer, "surplus", lambda: begin_job() or [chosen]):
             self.assertEqual(self.open_after(0), [["default"]])

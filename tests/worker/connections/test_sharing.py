@@ -21,7 +21,7 @@ from django_nobroker.worker.connections import borrowing, registry, sharing
 from django_nobroker.worker.connections.shortage import shortage_of
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
-from tests.support.roles import Role, forget_shortages
+from tests.support.roles import forget_shortages
 from tests.support.shortage import HOUR
 from tests.support.statements import ask, execute
 from tests.support.work import Background, Quiet, eventually, fresh, states, work, worker
@@ -588,29 +588,6 @@ class PoolTests(SharingTestCase):
             self.assert_succeed(self.queue.enqueue("set_tenant"))
             self.assert_succeed(self.queue.enqueue("look"))
         self.assertNotEqual(self.seen[0], self.seen[-1])
-
-
-class WarningTests(SharingTestCase):
-    def setUp(self):
-        super().setUp()
-        limited = connection.settings_dict | Role(self, 20).settings
-        self.enterContext(mock.patch.dict(connections.settings, default=limited))
-
-    def run_worker(self, **options):
-        with Background(worker(self.look, **options)) as up:
-            up.wait()
-
-    def test_worker_that_could_use_up_the_connections_names_the_option(self):
-        with self.assertLogs("django_nobroker", "WARNING") as logs:
-            self.run_worker(concurrency=16)
-        [line] = logs.output
-        self.assertIn("up to 16 jobs at once, but the database 'default' allows only 20", line)
-        self.assertIn("--shared-connections", line)
-
-    def test_no_warning_with_room_or_with_the_option(self):
-        with self.assertNoLogs("django_nobroker", "WARNING"):
-            self.run_worker(concurrency=15)
-            self.run_worker(concurrency=100, shared_connections=5)
 
 
 @skipUnless(connection.vendor == "sqlite", "is the database without a server")

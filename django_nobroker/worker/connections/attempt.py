@@ -1,0 +1,27 @@
+"""What the connections need to know of a running attempt. `execution.scope` provides it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from .managed_thread import ThreadConnections
+    from .waiting import WaitClock
+
+T = TypeVar("T")
+
+
+class AttemptThread(Protocol):
+    """One thread, while it works for an attempt."""
+
+    clock: WaitClock
+    # Those of the thread that runs the attempt, which may be another.
+    runner_connections: ThreadConnections
+
+    def raise_pending(self) -> None:
+        """Raise the exception that is to interrupt the attempt, if there is one."""
+
+    def execute(self, caller: FrameType, execute: Callable[..., T], *args: Any) -> T:
+        """Send a statement so that it can be interrupted."""

@@ -1,0 +1,36 @@
+"""Tracks the cursors that keep a job's session from being lent to another job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from weakref import ref
+
+
+class OpenCursors:
+    """The driver's cursors of one connection. Any thread may call `any_open`."""
+
+    def __init__(self) -> None:
+        self._references: list[Callable[[], Any]] = []
+
+    def add(self, cursor: Any, *, is_named: bool) -> None:
+        """Track a new cursor."""
+        # A named cursor lives on the server, so it counts even if the job has dropped it.
+        reference = (lambda: cursor) if is_named else ref(cursor)
+        still_open = [older for older in self._references if _is_open(older())]
+        self._references = [*still_open, reference]
+
+    def any_open(self) -> bool:
+        """Return whether a cursor is neither closed nor dropped."""
+        return any(_is_open(reference()) for reference in self._references)
+
+    def clear(self) -> None:
+        """Forget the cursors, because their session is gone."""
+        self._references = []
+
+
+def _is_open(cursor: Any) -> bool:
+    if cursor is None or getattr(cursor, "closed", False):
+        return False
+    # MySQL's drivers have no `closed`, and forget the connection instead.
+    return getattr(cursor, "connection", cursor) is not None

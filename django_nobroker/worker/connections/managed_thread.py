@@ -1,0 +1,280 @@
+"""The connections that jobs use: kept open between jobs, and clean for the next one.
+
+Each thread that runs jobs or signal receivers has a `ThreadConnections`, with a `ManagedConnection`
+for each database. The thread is *busy* from `before_job` to `after_job`, and then *idle*.
+
+Who may close a connection, and when:
+
+    who            when                                                    where
+    -------------  ------------------------------------------------------  -----------------------
+    the job        at any time                                             ManagedConnection.close
+    its thread     before a job, if it is dead                             before_job
+                   after a job, if it isn't clean, belongs to Django's     after_job
+                   pool, or there is a shortage
+                   around an async job, and when the thread ends           ThreadConnections.close
+                   between two ticks of Celery's beat, in a shortage       close_scarce
+                   with --shared-connections, after a job and after each   give_back
+                   sync_to_async() call; the session stays open
+    other threads  only while its thread is idle: in a shortage, when its  IdleCloser
+                   executor shuts down, or after a minute, unless it is
+                   the last that the process has for jobs
+
+A time limit never closes a connection, because the job may be using it. It has the server cancel
+the query or end the session, and marks the connection as dirty, so that `after_job` replaces it.
+
+In a shortage, the last clean session of a process outlives its connection; see `kept`.
+
+A project's other databases may use any backend and driver. If one of them fails a check made here,
+its connection is replaced too: the error reaches neither the job nor the worker.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from ... import compat, sql
+from ...clock import monotonic
+from ...integrations import telemetry
+from . import registry
+from .attempt import AttemptThread
+from .borrowing import Borrower
+from .caches import ThreadCaches
+from .idle_closer import IdleCloser
+from .managed import ManagedConnection
+from .own import last_break
+from .registry import this_thread
+from .sharing import SessionPools
+from .shortage import shortage_of
+from .thread_connection import discard
+
+# Connections are pinged before a job if the previous one started this many seconds ago.
+PING_AFTER = 1.0
+
+
+class ThreadConnections:
+    """Makes sure that each job on the calling thread starts with clean, working connections.
+
+    Call its methods on that thread, unless they say otherwise. `was_told_to_stop` is about the
+    worker. `runs_jobs` is true for the threads of a `Runner`. With `session_pools`, the connections
+    borrow their sessions.
+    """
+
+    def __init__(
+        self,
+        was_told_to_stop: Callable[[], bool] = lambda: False,
+        *,
+        runs_jobs: bool = False,
+        session_pools: SessionPools | None = None,
+    ) -> None:
+        registry.track_connections()
+        self.was_told_to_stop = was_told_to_stop
+        self.idle_closer = IdleCloser(self, runs_jobs=runs_jobs)
+        # Set while the thread works for an attempt.
+        self.scoped: AttemptThread | None = None
+        # Any thread may set it, to end this one's wait for a shared session.
+        self.wakeup = threading.Event()
+        self._session_pools: SessionPools | None = None
+        self._borrowers: dict[str, Borrower] = {}
+        self._is_in_sync_call = False
+        self._caches = ThreadCaches()
+        self._checked_at = monotonic()
+        self._by_alias: dict[str, ManagedConnection] = {}
+        this_thread.connections, this_thread.may_be_connected = self, True
+        for alias in connections:
+            # The driver of an alias may not be installed on this host, or may fail to load.
+            with suppress(Exception):
+                self._by_alias[alias] = ManagedConnection(connections[alias], self, None)
+        self._share(session_pools)
+        registry.threads[self] = None
+
+    @classmethod
+    def of_this_thread(cls) -> ThreadConnections:
+        """Return the calling thread's instance, and create it if there is none."""
+        return this_thread.connections or cls()
+
+    def __enter__(self) -> None:
+        self.before_job()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.after_job()
+
+    def before_job(self) -> None:
+        """Become busy, and replace connections that have died since the previous job started."""
+        self.idle_closer.mark_busy()
+        if not this_thread.may_be_connected:
+            return
+        before, self._checked_at = self._checked_at, monotonic()
+        for alias, managed in self._by_alias.items():
+            if (driver := managed.connection.connection) is None:
+                continue
+            # If the worker's own connection broke, as in a failover, a ping would be slow to fail.
+            is_dead = last_break() >= before or sql.has_pending_input(driver)
+            if not is_dead and self._checked_at - before > PING_AFTER:
+                with telemetry.silence():
+                    is_dead = not managed.ping()
+            if is_dead:
+                self._replace(alias)
+
+    def after_job(self) -> None:
+        """Reset any state that a job left behind, and become idle."""
+        compat.forget_running_loop()
+        self._caches.close()
+        if self._borrowers:
+            self._leave_places()
+        if this_thread.may_be_connected:
+            this_thread.may_be_connected = False
+            for connection in connections.all(initialized_only=True):
+                if connection.connection is not None or connection.in_atomic_block:
+                    this_thread.may_be_connected = True
+                    self._clean(connection)
+        for alias, managed in self._by_alias.items():
+            if managed.schema_name and managed.schema_name != managed.connection.schema_name:
+                self._replace(alias)
+        # This must come last, because it lets other threads close the connections.
+        if this_thread.may_be_connected:
+            self.idle_closer.mark_idle()
+
+    def close(self) -> None:
+        """Close all connections, whatever state they are in. The next use opens new ones."""
+        self.idle_closer.mark_busy()
+        used = {one.connection for one in self._all() if one.is_dirty or self._has_borrowed(one)}
+        for connection in connections.all(initialized_only=True):
+            is_open = connection.connection is not None
+            if is_open or connection.in_atomic_block or connection in used:
+                self._replace(connection.alias)
+
+    def give_back(self) -> None:
+        """Leave the shared sessions that the thread's job doesn't depend on to other jobs."""
+        for borrower in self._borrowers.values():
+            borrower.give_back()
+
+    @contextmanager
+    def in_sync_call(self) -> Iterator[None]:
+        """Run a sync_to_async() call in this block, and `give_back` unless it is within another."""
+        is_nested = self._is_in_sync_call
+        self._is_in_sync_call = True
+        try:
+            yield
+        finally:
+            self._is_in_sync_call = is_nested
+            if not is_nested:
+                self.give_back()
+
+    def close_scarce(self) -> None:
+        """Close the connections to databases that have too few, and leave the others alone."""
+        for managed in self.scarce():
+            managed.keep_session_if_last()
+            self._replace(managed.alias)
+
+    def attach(self, scoped: AttemptThread) -> None:
+        """Send queries through an attempt's scope, which can interrupt them, until `detach`."""
+        self.scoped = scoped
+        # An executor's thread knows its worker only through the attempt.
+        self.was_told_to_stop = scoped.runner_connections.was_told_to_stop
+        if self._session_pools is None:
+            self._share(scoped.runner_connections._session_pools)
+
+    def detach(self) -> None:
+        """Undo `attach`."""
+        self.scoped = None
+
+    def interrupt(self, *, for_good: bool = False) -> list[sql.Session]:
+        """Call `interrupt` on each connection, and return the open sessions. From any thread."""
+        return [session for one in self._all() if (session := one.interrupt(for_good=for_good))]
+
+    def opened(self) -> list[ManagedConnection]:
+        """Return the open connections. From any thread."""
+        return [one for one in self._all() if one.session is not None]
+
+    def scarce(self) -> list[ManagedConnection]:
+        """Return the open connections to databases that have too few. From any thread."""
+        return [one for one in self.opened() if shortage_of(one.alias).is_active]
+
+    def _all(self) -> list[ManagedConnection]:
+        return list(self._by_alias.values())
+
+    def _share(self, session_pools: SessionPools | None) -> None:
+        if session_pools is not None:
+            self._session_pools = session_pools
+            for managed in self._all():
+                self._add_borrower(managed)
+
+    def _add_borrower(self, managed: ManagedConnection) -> None:
+        if self._session_pools is not None and sql.dialect(managed.connection).shares_sessions:
+            pool = self._session_pools.pool_of(managed.alias)
+            self._borrowers[managed.alias] = Borrower(managed, self, pool)
+
+    def _has_borrowed(self, managed: ManagedConnection) -> bool:
+        """Return whether a connection has had a shared session. Jobs may have left state on it."""
+        borrower = self._borrowers.get(managed.alias)
+        return borrower is not None and borrower.asked_at > 0
+
+    def _leave_places(self) -> None:
+        """Give the shared sessions back, and close those that the job has changed."""
+        for alias, borrower in self._borrowers.items():
+            if borrower.has_place and not borrower.give_back():
+                self._replace(alias)
+            self._by_alias[alias].connection.queries_log.clear()
+
+    def _clean(self, connection: BaseDatabaseWrapper) -> None:
+        """Replace a connection after a job, return it to Django's pool, or leave it open."""
+        managed = self._by_alias.get(alias := connection.alias)
+        if managed is None or managed.connection is not connection or not managed.is_clean():
+            self._replace(alias)
+            return
+        connection.queries_log.clear()
+        is_pooled = managed.is_pooled
+        if not is_pooled and shortage_of(alias).is_active:
+            managed.keep_session_if_last()
+            self._replace(alias)
+        elif managed.has_other_path:
+            with telemetry.silence():
+                self._replace_but_reuse_session(managed)
+        elif is_pooled:
+            try:
+                connection.close()
+            except Exception:
+                self._replace(alias)
+
+    def _replace(self, alias: str) -> None:
+        """Close a connection, and give the thread a new one that connects at its first use."""
+        discard(alias)
+        if alias in self._borrowers:
+            # Closing has done that, unless the job has put another connection in its place.
+            self._borrowers[alias].leave()
+        search_path = self._by_alias[alias].search_path if alias in self._by_alias else None
+        self._by_alias[alias] = ManagedConnection(connections[alias], self, search_path)
+        self._add_borrower(self._by_alias[alias])
+
+    def _replace_but_reuse_session(self, old: ManagedConnection) -> None:
+        """Undo a change of tenant without a new login, because every job may make one.
+
+        Resetting the search path isn't enough: multi-tenant backends keep state on the connection.
+        """
+        driver = old.release_driver()
+        self._replace(old.alias)
+        if driver is not None and not self._by_alias[old.alias].adopt_driver(driver, old.params):
+            self._replace(old.alias)
+
+
+@contextmanager
+def separate_connections() -> Iterator[None]:
+    """Set this thread's connections aside, so that jobs neither use nor change the caller's."""
+    callers = {
+        connection.alias: connection for connection in connections.all(initialized_only=True)
+    }
+    for alias in callers:
+        del connections[alias]
+    try:
+        yield
+    finally:
+        this_thread.connections = None
+        for connection in connections.all(initialized_only=True):
+            discard(connection.alias)
+        for alias, connection in callers.items():
+            connections[alias] = connection
