@@ -12,7 +12,7 @@ from django.db.models import Manager
 from ..exceptions import QueueError
 
 if TYPE_CHECKING:
-    from ..steps import Loop
+    from ..steps import Checkpoints, Loop
 
 Row = TypeVar("Row")
 Params = ParamSpec("Params")
@@ -21,8 +21,8 @@ Params = ParamSpec("Params")
 class ResumableMixin:
     """Each name may be used once per job. Misuse raises StepError, which is not retried."""
 
-    # A `steps.Checkpoints`, set by whoever runs the job.
-    checkpoints: Any = None
+    # Set by whoever runs the job.
+    checkpoints: Checkpoints | None = None
     # This attempt's messages and step results that hold secrets, as JSON objects of name and value.
     received_texts: tuple[str, ...] = ()
 
@@ -38,8 +38,7 @@ class ResumableMixin:
         Each chunk commits together with the cursor. A queryset resumes by primary key, and `name`
         defaults to its model's label. Any other iterable resumes by position, and needs a `name`.
         """
-        loop: Loop[Row] = self._get_checkpoints().each(queryset, chunk_size, name)
-        return loop
+        return self._get_checkpoints().each(queryset, chunk_size, name)
 
     def step(
         self,
@@ -115,7 +114,7 @@ class ResumableMixin:
         checkpoints = self._get_checkpoints()
         return await checkpoints.delay_suspension(sync_to_async(checkpoint)(*args))
 
-    def _get_checkpoints(self) -> Any:
+    def _get_checkpoints(self) -> Checkpoints:
         if self.checkpoints is None:
             raise QueueError(
                 f"{self} is not running in this process, so it cannot save a checkpoint. Use the "

@@ -55,7 +55,7 @@ class Refused(Exception):
 
 
 class WorkerConnection:
-    """Runs the database work of one thread of a worker, on its own or the housekeeping connection."""
+    """Runs the queries of one thread of a worker, on its own or the housekeeping connection."""
 
     def __init__(
         self,

@@ -1,4 +1,25 @@
-"""Checkpoints under a worker, which may suspend the job at any of them."""
+"""Checkpoints under a worker, which may suspend the job at any of them.
+
+A suspended job runs again from its first line, and uses no attempt. When that happens:
+
+    reason                                 checked                       by
+    -------------------------------------  ----------------------------  -------------------
+    a sleep isn't over, or a message       in sleep() and receive()      steps.checkpoints
+    hasn't arrived
+    the worker is stopping                 after a step, a chunk or a    committed
+                                           message, but not inside a
+                                           remembered call
+    the same, if it was told to stop or    before a remembered call      before_call
+    this run has saved a call
+    a rate-limited loop gives way          after a chunk                 committed
+    the lease is lost, or the attempt was  before each transaction,      _suspend_if_over
+    interrupted or is suspended already    save and remembered call
+    a step was written meanwhile           when it is saved              outdated
+
+In async code, the suspension first waits for the remembered calls that are under way: see
+`RememberedCalls.delay_suspension` and `leftovers.end_attempt`. `finish` restores a suspension that
+the handler has swallowed.
+"""
 
 from __future__ import annotations
 
