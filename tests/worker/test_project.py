@@ -48,6 +48,21 @@ async def alook():
 """,
 }
 NEEDS_MAIN_THREAD = "import signal\nsignal.signal(signal.SIGABRT, signal.SIG_DFL)\n"
+# A thread that Python doesn't know of, like those of PyTorch.
+NATIVE_THREAD = """
+import ctypes, os
+libc, thread = ctypes.CDLL(None), ctypes.c_ulong()
+libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)
+libc.pthread_setname_np(thread, b"{name}")
+"""
+END_AT_FORK = """
+def end():
+    if thread and libc.pthread_cancel(thread) == 0:
+        libc.pthread_join(thread, None)
+        thread.value = 0
+
+os.register_at_fork(before=end)
+"""
 CAN_FORK = hasattr(os, "fork")
 
 
@@ -208,6 +223,21 @@ class ProjectTests(TransactionTestCase):
                 jobs = self.enqueue()
                 finish(self.start("--burst", "--max-memory", 200, *kind.options))
                 self.assertIn("done", states(*jobs))
+
+    @skipUnless(sys.platform == "linux", "finds threads in /proc")
+    def test_preload_warns_once_of_native_threads_that_jobs_may_need(self):
+        for name in ("compute", "jemalloc_bg_thd"):
+            self.append("tasks", NATIVE_THREAD.format(name=name))
+        self.append("tasks", "import threading\n")
+        self.append("tasks", "threading.Thread(target=libc.pause, daemon=True).start()\n")
+        output = finish(self.start("--burst", *PRELOAD.options))
+        self.assertEqual(output.count("1 thread(s) in native code (compute)"), 1, output)
+
+    @skipUnless(sys.platform == "linux", "finds threads in /proc")
+    def test_preload_is_quiet_about_native_threads_that_end_at_a_fork(self):
+        self.append("tasks", NATIVE_THREAD.format(name="compute"))
+        self.append("tasks", END_AT_FORK)
+        self.assertNotIn("WARNING", finish(self.start("--burst", *PRELOAD.options)))
 
     @skipUnless(CAN_FORK, "needs fork()")
     def test_urlconf_over_max_memory_is_refused(self):

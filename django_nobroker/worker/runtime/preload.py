@@ -28,6 +28,8 @@ logger = logging.getLogger("django_nobroker")
 
 # The SDKs of OpenTelemetry and Sentry start their threads again after a fork.
 FORK_SAFE_THREADS = ("Otel", "sentry")
+# Native threads that no job waits for: those of a memory allocator, and a cleaner of polars.
+HARMLESS_NATIVE_THREADS = ("jemalloc", "polars-ooc")
 
 
 def preload(options: WorkerOptions, handler: str | None) -> None:
@@ -55,6 +57,28 @@ def _warn_of_threads() -> None:
             "Loading the project has started threads, which won't run in the worker processes: %s. "
             "Remove --preload unless they are restarted after a fork.",
             ", ".join(threads),
+        )
+
+
+def warn_of_native_threads() -> None:
+    """Warn of thread pools that the worker processes would wait for in vain.
+
+    Call it after a fork: a library that can survive one, as NumPy can, ends its threads then.
+    """
+    python_threads = {thread.native_id for thread in threading.enumerate()}
+    names = [
+        name
+        for native_id, name in system.thread_names().items()
+        if native_id not in python_threads and not name.startswith(HARMLESS_NATIVE_THREADS)
+    ]
+    if names:
+        logger.warning(
+            "Loading the project has started %s thread(s) in native code (%s), as PyTorch and "
+            "polars do when they first compute. Jobs that need those threads will hang in the "
+            "worker processes. Move that work to a receiver of worker_started, or remove "
+            "--preload.",
+            len(names),
+            ", ".join(sorted(set(names))[:5]),
         )
 
 

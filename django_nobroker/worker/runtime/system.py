@@ -51,6 +51,16 @@ def expect_threads(count: int) -> None:
             ctypes.CDLL(None).prctl(PR_FUTEX_HASH, *arguments)
 
 
+def thread_names() -> dict[int, str]:
+    """Return the names of this process's threads by native ID, also of those in C. Linux only."""
+    names = {}
+    for path in map(Path, glob("/proc/self/task/*/comm")):
+        # It is empty if the thread has just ended.
+        if name := _read(path).strip():
+            names[int(path.parent.name)] = name
+    return names
+
+
 def resident_bytes() -> int:
     """Return the memory in use, or its peak where only that is known; 0 on Windows."""
     try:

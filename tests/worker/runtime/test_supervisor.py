@@ -120,6 +120,27 @@ class SupervisorTests(Quiet, SimpleTestCase):
         self.tick()
         self.started[1].terminate.assert_called_once()
 
+    def test_log_names_the_signal_and_its_usual_cause(self):
+        expected = {
+            1: "exited with 1; restarting.",
+            -signal.SIGKILL: "(SIGKILL, usually because the system or the container ran out of",
+            -signal.SIGSEGV: "(SIGSEGV, usually because native code crashed)",
+            -signal.SIGALRM: "(SIGALRM)",
+            -40: "(signal 40)",
+        }
+        for code, text in expected.items():
+            with self.subTest(code), self.assertLogs("django_nobroker") as logs:
+                self.start()
+                self.exit(code)
+                self.assertIn(text, logs.output[0])
+
+    def test_log_does_not_blame_memory_for_a_child_that_was_killed_for_its_silence(self):
+        self.start()
+        self.tick(SILENT_FOR + 1)
+        with self.assertLogs("django_nobroker") as logs:
+            self.exit(-signal.SIGKILL)
+        self.assertIn("exited with -9; restarting.", logs.output[0])
+
     def test_exited_child_is_not_reported_as_silent(self):
         self.start(finite=True).poll.return_value = 0
         with self.assertNoLogs("django_nobroker"):
