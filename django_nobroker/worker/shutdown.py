@@ -149,6 +149,24 @@ class Shutdown:
     def _log_running(self) -> None:
         if running := self._running():
             logger.warning("Interrupting %s running job(s): %s", len(running), named(running))
+            self._log_limit()
+
+    def _log_limit(self) -> None:
+        """Explain an interruption that nobody has asked for, and that may recur at each start."""
+        context = self._context
+        if context.was_told_to_stop or not context.stops_for_good or not self._is_late():
+            return
+        # The other limits stop only an idle worker.
+        options = context.options
+        limits = {"--max-memory": options.max_memory, "--max-time": options.max_time}
+        if names := [name for name, value in limits.items() if value is not None]:
+            logger.warning(
+                "The worker reached %s, and its jobs outlasted --shutdown-timeout (%g s). This "
+                "may happen each time that they run. Raise the limit, or set --shutdown-timeout "
+                "above your longest job.",
+                " or ".join(names),
+                options.shutdown_timeout,
+            )
 
     def _interrupt_running(self) -> None:
         """Settle jobs as interrupted whose handlers still run. Those on threads cannot be ended."""

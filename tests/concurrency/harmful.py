@@ -42,6 +42,25 @@ def end_process(job):
     scene.mark("done", job.payload)
 
 
+def fill_memory(job):
+    ballast = b"x" * 250 * 2**20
+    scene.wait("go")
+    return len(ballast)
+
+
+def lock_and_fork(job):
+    """Lock the groups, and leave a fork that outlives the worker."""
+    with transaction.atomic():
+        list(Group.objects.select_for_update())
+        if os.fork() == 0:
+            try:
+                scene.mark("child", os.getpid())
+                scene.wait("go")
+            finally:
+                os._exit(0)
+        scene.wait("go")
+
+
 def swallow_error():
     with transaction.atomic():
         Group.objects.create(name="left behind")
