@@ -111,8 +111,11 @@ class ResumableMixin:
         return await self._run_async(self.receive, name, timeout)
 
     async def _run_async(self, checkpoint: Callable[..., Any], *args: Any) -> Any:
-        checkpoints = self._get_checkpoints()
-        return await checkpoints.delay_suspension(sync_to_async(checkpoint)(*args))
+        call = sync_to_async(checkpoint)(*args)
+        if self.checkpoints is None:
+            # It raises, unless a test has replaced the sync method.
+            return await call
+        return await self.checkpoints.delay_suspension(call)
 
     def _get_checkpoints(self) -> Checkpoints:
         if self.checkpoints is None:

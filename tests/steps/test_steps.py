@@ -3,7 +3,9 @@
 import json
 from contextlib import suppress
 from datetime import timedelta
+from unittest import mock
 
+from asgiref.sync import async_to_sync
 from django.contrib.auth.models import User
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import reverse
@@ -88,6 +90,15 @@ class StepTests(Quiet, Tables, TestCase):
     def test_job_that_is_not_running(self):
         with self.assertRaisesMessage(QueueError, "is not running in this process"):
             Queue().enqueue(None).step("a", int)
+        with self.assertRaisesMessage(QueueError, "is not running in this process"):
+            async_to_sync(Queue().enqueue(None).areceive)("a")
+
+    def test_async_forms_call_the_mocks_of_the_sync_forms(self):
+        job = Job(queue="default")
+        with mock.patch.multiple(Job, sleep=mock.DEFAULT, receive=mock.DEFAULT) as mocks:
+            async_to_sync(job.asleep)("wait", 60)
+            self.assertIs(async_to_sync(job.areceive)("approval"), mocks["receive"].return_value)
+        mocks["sleep"].assert_called_once_with("wait", 60)
 
     def test_interruptions_before_a_checkpoint_do_not_count(self):
         def handler(job):
