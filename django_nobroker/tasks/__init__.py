@@ -136,7 +136,8 @@ def _holds_task(value: object) -> bool:
 def loading_if_unknown(load: Callable[[], None]) -> Iterator[None]:
     """Within the block, call `load` when a task's module first fails to import, and try again.
 
-    An import cycle may only work in the order in which the site and its workers import it.
+    An import cycle may only work in the order in which the site and its workers import it, and a
+    library may be in a folder that a view adds to `sys.path`.
     """
     token = _loader.set(load)
     try:
@@ -148,16 +149,19 @@ def loading_if_unknown(load: Callable[[], None]) -> Iterator[None]:
 def _import(module: str) -> ModuleType:
     try:
         return importlib.import_module(module)
-    except ModuleNotFoundError:
-        # No order of imports brings back a module that was removed.
-        raise
-    except Exception:
+    except Exception as error:
         load = _loader.get()
-        if load is None:
+        # No order of imports brings back a module that was removed.
+        if load is None or _says_missing(error, module):
             raise
     _loader.set(None)
     load()
     return importlib.import_module(module)
+
+
+def _says_missing(error: Exception, module: str) -> bool:
+    """Return whether the module or its package is missing, rather than one that it imports."""
+    return isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
 
 
 def find_or_none(path: str) -> Task[..., Any] | None:

@@ -157,6 +157,15 @@ class ProjectTests(TransactionTestCase):
             finish(spawn("-m", "django", *command, env=self.env))
         self.assertEqual(Job.objects.get().task, "site_app.cyclic.mail")
 
+    def test_commands_find_a_task_whose_library_is_in_a_folder_that_the_urlconf_adds(self):
+        (self.app / "vendor").mkdir()
+        self.append("vendor/bank", "")
+        self.append("billing", "import bank\nfrom .tasks import task\n@task\ndef bill(): ...\n")
+        self.append("urls", f"import sys\nsys.path.append({str(self.app / 'vendor')!r})\n")
+        command = ("-m", "django", "nobroker", "enqueue", "--task=site_app.billing.bill")
+        finish(spawn(*command, env=self.env))
+        self.assertEqual(Job.objects.get().task, "site_app.billing.bill")
+
     def test_command_does_not_import_the_urlconf_for_a_task_that_it_finds(self):
         self.append("urls", "print('URLconf imported')\n")
         command = ("-m", "django", "nobroker", "enqueue", "--task=site_app.tasks.look")
