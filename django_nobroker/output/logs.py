@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import AbstractContextManager, suppress
 
 from ..models import Job
 
@@ -13,6 +14,14 @@ def enable() -> None:
     That option is on by default, and hits whichever loggers happen to be imported by then.
     """
     logging.getLogger("django_nobroker").disabled = False
+
+
+def ignoring_handler_errors() -> AbstractContextManager[None]:
+    """Return the context manager for logging on an event loop.
+
+    A log handler that writes to a table raises there, which must not fail a job or end the loop.
+    """
+    return suppress(Exception)
 
 
 def about(job: Job) -> dict[str, object]:

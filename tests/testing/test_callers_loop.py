@@ -1,8 +1,9 @@
-"""run_due() under the event loop of a notebook or of an async test."""
+"""run_due() under the event loop of a notebook, an async test or a browser test."""
 
 import asyncio
 import os
-from unittest import mock
+from importlib.util import find_spec
+from unittest import mock, skipUnless
 
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
@@ -32,6 +33,30 @@ class CallersLoopTests(TransactionTestCase):
 
         Queue().enqueue(None)
         self.assertEqual(asyncio.run(cell()).succeeded, 1)
+
+    @skipUnless(find_spec("greenlet"), "needs greenlet")
+    @mock.patch.dict(os.environ, DJANGO_ALLOW_ASYNC_UNSAFE="true")
+    def test_async_jobs_run_beside_a_loop_in_a_suspended_greenlet(self):
+        from greenlet import getcurrent, greenlet
+
+        async def handler(job):
+            pass
+
+        def ask_loop():
+            # This is how the sync API of Playwright waits.
+            own = getcurrent()
+            loop.call_soon(lambda: own.switch(asyncio._get_running_loop()))
+            return dispatcher.switch()
+
+        loop = asyncio.new_event_loop()
+        self.addCleanup(loop.close)
+        dispatcher = greenlet(loop.run_forever)
+        self.addCleanup(dispatcher.switch)
+        self.addCleanup(loop.stop)
+        ask_loop()
+        Queue().enqueue_many([1, 2])
+        self.assertEqual(run_due(handler=handler).succeeded, 2)
+        self.assertIs(ask_loop(), loop)
 
     def test_async_test_gets_no_warning_about_asyncio_run(self):
         def run_on_watched_connection():

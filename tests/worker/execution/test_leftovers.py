@@ -8,6 +8,7 @@ from django.contrib.auth.models import Group
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue, Reject, Snooze
+from django_nobroker.signals import worker_stopped
 from django_nobroker.worker import shutdown
 from django_nobroker.worker.claimed import LeaseState
 from django_nobroker.worker.execution import leftovers, timeouts
@@ -134,15 +135,74 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         self.assertEqual(fresh(second).state, "dead")
 
 
+@override_settings(NOBROKER={"TIMEOUT": HOUR})
+class LastingTaskTests(Quiet, TransactionTestCase):
+    """Each job starts a task of the same function, and is rejected."""
+
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.multiple(leftovers, FAILED_WAIT=0, EXIT_WAIT=0))
+        self.tasks = []
+
+    def start(self, awaitable):
+        async def call():
+            await awaitable
+
+        self.tasks.append(asyncio.create_task(call()))
+
+    def run_jobs(self, *bodies):
+        """Run one job for each function. Only the first has a wait that can run out."""
+
+        async def handler(job):
+            if job.payload:
+                leftovers.FAILED_WAIT = HOUR
+            await bodies[job.payload](job)
+            raise Reject
+
+        Queue().enqueue_many(range(len(bodies)))
+        self.assertEqual(work(handler).dead, len(bodies))
+
+    async def leave_endless(self, job):
+        self.start(asyncio.get_running_loop().create_future())
+
+    async def leave_slow(self, job):
+        self.answer = asyncio.get_running_loop().create_future()
+        self.start(self.answer)
+
+    async def end_slow(self, job):
+        self.answer.set_result(None)
+        await self.tasks[-1]
+
+    def is_waited_for_after(self, *bodies):
+        """Return whether a later attempt waits for a short task of the same function."""
+
+        async def leave_short(job):
+            attempt = asyncio.current_task()
+            self.start(asyncio.sleep(0))
+            self.tasks[-1].add_done_callback(lambda task: has_waited.append(not attempt.done()))
+
+        has_waited = []
+        self.run_jobs(*bodies, leave_short)
+        return has_waited == [True]
+
+    def test_function_that_has_outlasted_a_wait_is_named_but_not_waited_for_again(self):
+        with self.assertLogs("django_nobroker", "WARNING") as logs:
+            self.run_jobs(self.leave_endless, self.leave_endless)
+        self.assertEqual(len([line for line in logs.output if "still run" in line]), 2)
+
+    def test_function_is_waited_for_again_once_its_task_has_ended(self):
+        self.assertTrue(self.is_waited_for_after(self.leave_slow, self.end_slow))
+
+
 class ExitTests(TransactionTestCase):
     def leave_behind(self, function):
         async def handler(job):
-            tasks.append(asyncio.create_task(function()))
+            self.tasks.append(asyncio.create_task(function()))
 
-        tasks = []
+        self.tasks = []
         Queue().enqueue(None)
         work(handler)
-        return tasks[0]
+        return self.tasks[0]
 
     @mock.patch.object(leftovers, "EXIT_WAIT", DEADLINE)
     @mock.patch.object(shutdown, "THREAD_GRACE", DEADLINE)
@@ -151,15 +211,34 @@ class ExitTests(TransactionTestCase):
             await asyncio.to_thread(is_exiting.wait, DEADLINE)
             await Group.objects.acreate(name="late")
 
-        async def end_loop(*args):
+        async def wait_at_exit(*args):
             is_exiting.set()
             await original(*args)
 
         is_exiting = threading.Event()
-        original = leftovers.end_loop
-        with mock.patch.object(leftovers, "end_loop", end_loop):
+        original = leftovers.wait_at_exit
+        with mock.patch.object(leftovers, "wait_at_exit", wait_at_exit):
             self.leave_behind(record)
         self.assertTrue(Group.objects.exists())
+
+    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    def test_receiver_of_worker_stopped_can_finish_a_task(self):
+        async def send_batches():
+            await is_closing.wait()
+            return "sent"
+
+        def flush(**kwargs):
+            is_closing.set()
+            results.append(self.tasks[0].get_loop().run_until_complete(self.tasks[0]))
+
+        is_closing = asyncio.Event()
+        results = []
+        worker_stopped.connect(flush)
+        self.addCleanup(worker_stopped.disconnect, flush)
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            loop = self.leave_behind(send_batches).get_loop()
+        self.assertEqual(results, ["sent"])
+        eventually(loop.is_closed)
 
     def test_exit_cancels_and_names_the_rest(self):
         with (
