@@ -55,10 +55,10 @@ def is_task_key(gate: str, count: int | None = TASK_COUNT) -> bool:
     return count == TASK_COUNT and gate.startswith(TASK_PREFIX)
 
 
-def shown(gate: str) -> str:
+def shown(gate: str, *, for_naming: bool = False) -> str:
     """Return the name of a gate for pages and commands. `controls.stored` reverses this."""
     kind, colon, key = gate.partition(":")
-    return kind + colon + masked_key(key, conf.current().secret_keys)
+    return kind + colon + masked_key(key, conf.current().secret_keys, for_naming=for_naming)
 
 
 class Dependency(NamedTuple):

@@ -26,6 +26,9 @@ _USER_TOKEN = re.compile(r"://([\w%~-]{20,500}+):?@")
 _PATH_TOKEN = re.compile(
     r"/(?:services/T\w{1,20}+/B\w{1,20}+/|api/webhooks/\d{1,25}+/|bot\d{1,20}+:)([\w-]{20,500}+)"
 )
+# The token in a link for a password reset, from Django's PasswordResetTokenGenerator: a time from
+# 2022 to 2041 in base 36, and a hash. With an extension, it is more likely the name of a file.
+_RESET_TOKEN = re.compile(r"(?:[/=-]|%2[Ff]|%3[Dd])[b-k][0-9a-z]{5}-([0-9a-f]{32})(?![\w-]|\.\w)")
 # The body of a PEM block with a private key. Its line breaks may be escaped, and its end cut off.
 # In the traceback of an exception group, each line starts with "|".
 _PRIVATE_KEY = re.compile(
@@ -90,21 +93,29 @@ def precedes_secret(item: object, keys: Sequence[str]) -> bool:
     return plain_key(item).endswith(tuple(keys))
 
 
-def in_value(text: str, keys: Sequence[str]) -> list[Span]:
-    """Return where a string of a payload or result has secrets, in order."""
+def in_value(text: str, keys: Sequence[str], *, for_naming: bool = False) -> list[Span]:
+    """Return where a string of a payload or result has secrets, in order.
+
+    `for_naming` finds only those on which the stored names of keys depend, which never change.
+    """
+    tokens = [] if for_naming else _reset_tokens(text)
     if not any(mark in text for mark in ("=", ":", "%", "-----")) and "bearer " not in text.lower():
-        return []
+        return tokens
     named = (span for _name, span, is_prose in _named(text, keys) if not is_prose)
-    return merged([*_unmistakable(text, keys), *named])
+    return merged([*_unmistakable(text, keys), *named, *tokens])
 
 
-def in_error(text: str, keys: Sequence[str], known: Container[str]) -> Iterator[Span]:
+def in_error(
+    text: str, keys: Sequence[str], known: Container[str], *, for_naming: bool = False
+) -> Iterator[Span]:
     """Yield where an error has secrets.
 
     Errors contain prose and source code, such as "Invalid token: expired" and `token=token`. So a
     value that follows a secret name counts only if it is a `known` secret, is quoted and no
-    ordinary word, or looks random.
+    ordinary word, or looks random. For `for_naming`, see `in_value`.
     """
+    if not for_naming:
+        yield from _reset_tokens(text)
     yield from _unmistakable(text, keys)
     if named := list(_named(text, keys)):
         # Search again without class names: in "TokenError: api_key=...", the name reads as a value.
@@ -128,6 +139,10 @@ def merged(spans: Iterable[Span]) -> list[Span]:
         else:
             joined.append((start, end))
     return joined
+
+
+def _reset_tokens(text: str) -> list[Span]:
+    return [match.span(1) for match in _RESET_TOKEN.finditer(text)] if "-" in text else []
 
 
 def _unmistakable(text: str, keys: Sequence[str]) -> Iterator[Span]:

@@ -79,14 +79,15 @@ def compared(
 
 
 def secrets_in(
-    value: Any, keys: Sequence[str], positions: Container[int] = (), *, with_counts: bool = False
+    value: Any, keys: Sequence[str], positions: Container[int] = (), *, for_naming: bool = False
 ) -> list[Any]:
     """Return the secrets of a JSON value, in the order in which `mask` numbers them.
 
-    `with_counts` includes counts such as max_tokens=500, which `mask` leaves visible.
+    `for_naming` returns those on which the stored names of keys depend. They include counts such
+    as max_tokens=500, and leave out the tokens of reset links.
     """
     found: list[Any] = []
-    _replaced(value, keys, found.append, positions, with_counts=with_counts)
+    _replaced(value, keys, found.append, positions, for_naming=for_naming)
     return found
 
 
@@ -110,7 +111,7 @@ def _replaced(
     positions: Container[int] = (),
     rewrite: Callable[[str], str] | None = None,
     *,
-    with_counts: bool = False,
+    for_naming: bool = False,
 ) -> Any:
     """Return a copy of a JSON value with `replace` applied to each secret, in document order.
 
@@ -127,13 +128,16 @@ def _replaced(
         item = parent[place]
         if secret:
             parent[place] = replace(item)
+        elif isinstance(item, str) and rewrite:
+            parent[place] = rewrite(item)
         elif isinstance(item, str):
-            parent[place] = rewrite(item) if rewrite else _replaced_inside(item, keys, replace)
+            spans = credentials.in_value(item, keys, for_naming=for_naming)
+            parent[place] = _replaced_inside(item, spans, replace)
         elif isinstance(item, dict):
             parent[place] = copy = item.copy()
             value_key = _secret_value_key(item, keys)
             for key in reversed(item):
-                hides = is_secret(key, keys) if with_counts else is_masked(key, item[key], keys)
+                hides = is_secret(key, keys) if for_naming else is_masked(key, item[key], keys)
                 stack.append((copy, key, hides or key == value_key))
         elif isinstance(item, list):
             parent[place] = items = item.copy()
@@ -148,10 +152,12 @@ def _replaced(
     return root[0]
 
 
-def _replaced_inside(text: str, keys: Sequence[str], replace: Callable[[Any], Any]) -> str:
+def _replaced_inside(
+    text: str, spans: Sequence[credentials.Span], replace: Callable[[Any], Any]
+) -> str:
     pieces: list[str] = []
     position = 0
-    for start, end in credentials.in_value(text, keys):
+    for start, end in spans:
         pieces += text[position:start], str(replace(text[start:end]))
         position = end
     return "".join([*pieces, text[position:]]) if pieces else text

@@ -2,7 +2,7 @@
 
 Jobs that wait during a deploy keep their names. If a new release named the same key differently, a
 unique job could run twice, and a limit could be exceeded. Names hash the values that the masks
-recognize, so before you extend the masks, make `Keys` keep using the present ones.
+recognize, so before you extend the masks, make `for_naming` leave out the new ones.
 """
 
 import hashlib
@@ -81,6 +81,24 @@ class NameTests(SimpleTestCase):
     def test_default_unique_key_keeps_its_name(self):
         name = name_of(None, {"order": 7}, "unique")
         self.assertEqual(name, "unique:queue default fae8d1801fa1ecc999b0317b6764ca67")
+
+    def test_reset_links_keep_their_names(self):
+        digest = "3f2a9c1d5e7b48a0b6c4d2e1f0a9b8c7"
+        link = f"https://example.com/reset/MQ/dk3x9a-{digest}/"
+        cases = [
+            ("{url}", {"url": link}),
+            ("{url}", {"url": f"https://example.com/files/export-{digest}/{digest}.csv"}),
+            ("{url} {id}", {"url": f"s3://reports/export-{digest}", "id": digest}),
+            ("{body}", {"body": f"Hello,\n{'text ' * 40}\n{link}\nBye"}),
+            ("{body}", {"body": f"Go to {link}\nBye"}),
+            ("{links}", {"links": [link, link[:-2] + "0/", link[:-2] + "1/"]}),
+            # Secrets that only the mask for reset links would hide in the name.
+            ("{auth}", {"auth": link}),
+            ("{url}", {"url": f"{link}?sig={digest}"}),
+        ]
+        names = [name_of(key, payload, "unique") for key, payload in cases]
+        digests = [hashlib.sha256(name.encode()).hexdigest()[:4] for name in names]
+        self.assertEqual(" ".join(digests), "de68 6f66 e33a 5d8f 23bb 69b7 a187 09be")
 
     def test_values_that_may_be_secret_keep_their_names(self):
         names = json.dumps([places(name) for name in NAMES.split()])

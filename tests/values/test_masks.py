@@ -128,7 +128,12 @@ EMBEDDED = [
     [{"name": "X-Api-Key", "value": "S3cr3tValue"}],
     [{"Key": "DB_PASSWORD", "Value": "S3cr3tValue"}],
 ]
+HASH = "3f2a9c1d5e7b48a0b6c4d2e1f0a9b8c7"
 LONG = {
+    f"Open https://a.example/reset/MQ/dk3x9a-{HASH}/.": "Open https://a.example/reset/MQ/dk3x9a-*/.",
+    f"/accounts/password/reset/key/1-dkaxza-{HASH}": "/accounts/password/reset/key/1-dkaxza-*",
+    f"/reset?u=MQ&t=dk3x9a-{HASH}&lang=en": "/reset?u=MQ&t=dk3x9a-*&lang=en",
+    f"/click?to=%2FMQ%2Fdk3x9a-{HASH}%2F": "/click?to=%2FMQ%2Fdk3x9a-*%2F",
     "postgres://ann:p@ss#w+rd@db": "postgres://ann:*@db",
     "sqs://KEYID:ab/cd+ef@queue": "sqs://KEYID:*@queue",
     "https://abc_0123456789abcdefghij@example.org/": "https://*@example.org/",
@@ -171,6 +176,9 @@ class EmbeddedSecretTests(SimpleTestCase):
             "https://example.org/?appid=440&sort_key=0123456789abcdef",
             "https://example.org/?code=DE&key=name&max_tokens=4096&token=",
             "https://example.org/?token={token}",
+            f"https://example.org/export-{HASH}.csv",
+            f"s3://shop/report-{HASH}",
+            f"device-{HASH}",
             "Bearer authentication is required.",
             "Forgot your password: click here.",
             {"fields": ["password", "email"]},

@@ -34,7 +34,8 @@ class Keys(Formatter):
         """Return the name of a gate for the job with this payload, or raise QueueError."""
         self._secrets, self._hashes_all = [], False
         name = self._name(kind, key, text)
-        if not all(str(one) in name and str(one) not in shown(name) for one in self._secrets):
+        masked = shown(name, for_naming=True) if self._secrets else name
+        if not all(str(one) in name and str(one) not in masked for one in self._secrets):
             # Nothing in the name says that a part of it is secret, so pages would show that part.
             self._hashes_all = True
             return self._name(kind, key, text)
@@ -55,8 +56,7 @@ class Keys(Formatter):
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
         secret_keys = conf.current().secret_keys
-        # Hash counts such as max_tokens=500 too, or the names of stored keys would change.
-        if secrets := masks.secrets_in({field_name: value}, secret_keys, with_counts=True):
+        if secrets := masks.secrets_in({field_name: value}, secret_keys, for_naming=True):
             if self._hashes_all or _has_listed_key({field_name: value}, secret_keys):
                 return _digest(value), used
             self._secrets += secrets
