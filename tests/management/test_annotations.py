@@ -26,6 +26,8 @@ def ship(
     note: str | None = None,
     insured: bool | None = None,
     parcel_id: int | None = None,
+    length: float | None = None,
+    discount: Decimal | None = None,
 ):
     pass
 
@@ -46,6 +48,8 @@ def untyped(
     price: Decimal = 0,
     customer: "Unknown" = None,  # noqa: F821
     note=None,
+    amount: int | float | None = None,
+    code: int | str | None = None,
 ):
     pass
 
@@ -109,16 +113,83 @@ class AnnotationTests(TestCase):
             ("express", ("False", "maybe"), '["False", "maybe"]'),
             ("express", ("0", "2"), "[0, 2]"),
             ("parcel_id", ("12", "007"), '["12", "007"]'),
-            ("parcel_id", ("12", "n/a"), '["12", "n/a"]'),
+            ("parcel_id", ("12", "none yet"), '["12", "none yet"]'),
+            ("express", ("no", "NA"), '["no", "NA"]'),
+            ("length", ("1.5", "1e+999"), '["1.5", "1e+999"]'),
             ("parcel_id", ("1.0", "2.5"), "[1.0, 2.5]"),
         ):
             with self.subTest(cells):
                 self.assertEqual(self.column(name, *cells), expected)
-                self.assertRegex(self.warnings, f"'{name}'.*asks for.*line 3 contains '{cells[1]}'")
+                self.assertRegex(self.warnings, f"'{name}'.*asks for.*line 3 contains")
+                self.assertIn(f"line 3 contains '{cells[1]}'", self.warnings)
 
     def test_int_reads_whole_floats_and_long_ids(self):
         self.assertEqual(self.column("parcel_id", "1.0", "", "2.0"), "[1, null, 2]")
         self.assertEqual(self.column("parcel_id", "1234567890123456789"), "[1234567890123456789]")
+
+    def test_float_rounds_digits_that_it_cannot_hold(self):
+        for long in (
+            "0.10000000000000001",
+            "3.14159265358979323846264338",
+            "123456789012345678901",
+        ):
+            with self.subTest(long):
+                cells = ("1.10", "1.9", long)
+                self.assertEqual(self.column("length", *cells), json.dumps([*map(float, cells)]))
+        self.assertEqual(self.column("length", "1,5", "0,10000000000000001"), "[1.5, 0.1]")
+
+    def test_word_for_a_missing_value_is_none_if_the_type_is_optional(self):
+        for name, cell, value, target in (
+            ("parcel_id", "12", 12, ship),
+            ("length", "1.5", 1.5, ship),
+            ("discount", "1.50", "1.50", ship),
+            ("insured", "no", False, ship),
+            ("due", "2027-01-15", "2027-01-15", ship),
+            ("amount", "12", 12, untyped),
+        ):
+            with self.subTest(name):
+                found = self.column(name, cell, "NA", "n/a", "#N/A", "NULL", r"\N", target=target)
+                self.assertEqual(found, json.dumps([value] + [None] * 5))
+                self.assertEqual(self.warnings, "")
+
+    def test_word_for_a_missing_value_stays_where_it_may_be_text(self):
+        for name, target in (("note", ship), ("note", untyped), ("code", untyped)):
+            with self.subTest(name):
+                self.assertEqual(self.column(name, "NA", "NULL", target=target), '["NA", "NULL"]')
+        self.assertEqual(self.column("parcel_id", "NA", options=["--text"]), '["NA"]')
+
+    def test_decimal_comma_in_a_str_column_makes_other_numbers_ambiguous(self):
+        for row, decimal in (('"19,99","1,250"', ","), ('"3,4",1.250', ".")):
+            content = f"postcode,length\n{row}\n"
+            with self.subTest(row):
+                with self.assertRaisesRegex(CommandError, "'length'.*--decimal"):
+                    self.enqueue(content)
+                self.assertEqual(self.enqueue(content, "--decimal", decimal)[0]["length"], 1.25)
+
+    def test_str_column_leaves_clear_numbers_alone(self):
+        for row, options in (
+            ('"3,4",1.25', ()),
+            ('"3.4",1.250', ()),
+            ('"3,4",1.250', ("--text-column", "postcode")),
+        ):
+            with self.subTest(row, options=options):
+                [kwargs] = self.enqueue(f"postcode,length\n{row}\n", *options)
+                self.assertEqual(kwargs["length"], 1.25)
+
+    def test_header_that_does_not_match_names_the_options_that_rename_it(self):
+        content = "\nOrder ID,Zip Code\n1,10115\n"
+        with self.assertRaisesRegex(CommandError, "'Order ID'.*pass --header 2 and --columns"):
+            self.enqueue(content)
+        with self.assertRaisesRegex(CommandError, "'zip'.*Check the names in --columns"):
+            self.enqueue(content, "--header", "2", "--columns", "order,zip")
+        jobs = self.enqueue(content, "--header", "2", "--columns", "order,postcode")
+        self.assertEqual(jobs, [{"order": 1, "postcode": "10115"}])
+
+    def test_other_refusals_do_not_name_columns(self):
+        for content in ("order,due\n1,soon\n", '{"zip": 1}\n'):
+            with self.subTest(content), self.assertRaises(CommandError) as caught:
+                self.enqueue(content)
+            self.assertNotIn("--columns", str(caught.exception))
 
     def test_decimal_keeps_every_digit(self):
         cells = ["1.10", "1.9", "12345678901234567890.123456789"]

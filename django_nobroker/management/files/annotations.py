@@ -11,6 +11,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Literal, Union, get_args, get_origin
+from uuid import UUID
 
 from django_nobroker.policies import policy_of
 from django_nobroker.tasks import typed
@@ -28,6 +29,8 @@ FORMATS = {
     time: "HH:MM:SS",
     timedelta: "HH:MM:SS",
 }
+# The types that have no value such as "NA" or "NULL".
+NEVER_WORDS = {bool, int, float, Decimal, UUID, *FORMATS}
 
 
 def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
@@ -44,11 +47,12 @@ def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
             continue
         is_optional = NoneType in kinds or parameter.default is None
         others = kinds - {NoneType}
+        has_missing_words = is_optional and others <= NEVER_WORDS
         kind = others.pop() if len(others) == 1 else None
         if kind is Decimal and not is_typed:
             # The task would get the text, and can do more with a number.
             kind = None
-        wanted[name] = Wanted(kind, is_optional)
+        wanted[name] = Wanted(kind, is_optional, has_missing_words)
     return wanted
 
 

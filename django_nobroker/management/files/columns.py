@@ -7,6 +7,7 @@ A task's annotation decides instead, if all values fit it.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -54,6 +55,8 @@ TRUE = (
 )
 FALSE = ("false", "f", "no", "n", "off", "0", "falsch", "faux", "falso", "onwaar")
 BOOLEANS = dict.fromkeys(TRUE, True) | dict.fromkeys(FALSE, False)
+# As R, spreadsheets and databases write a missing value.
+MISSING = ("na", "n/a", "#n/a", "null", r"\n")
 
 
 class Wanted(NamedTuple):
@@ -63,6 +66,8 @@ class Wanted(NamedTuple):
     kind: Any = None
     # Whether an empty cell stands for None.
     is_optional: bool = False
+    # Whether the words in MISSING do too, because they can't be values.
+    has_missing_words: bool = False
 
 
 class Cell(NamedTuple):
@@ -78,6 +83,8 @@ class Column:
 
     name: str
     wanted: Wanted = field(default_factory=Wanted)
+    # Whether an option keeps it as text, rather than an annotation.
+    is_declared_text: bool = False
     # The decimal separators with which every value is a number. Empty for a text column.
     decimals: set[str] = field(default_factory=lambda: {*NUMBERS})
     numbers: int = 0
@@ -115,7 +122,7 @@ class Column:
 
     def add(self, cell: Cell) -> None:
         """Take a value into account."""
-        if not cell.text:
+        if not cell.text or self._is_missing(cell.text):
             self.blank = self.blank or cell
             return
         readings = {decimal: self._number(cell.text, decimal) for decimal in NUMBERS}
@@ -133,6 +140,9 @@ class Column:
         if self.decimals and not cell.text.removeprefix("-").isdecimal():
             self._add_non_integer(cell)
 
+    def _is_missing(self, text: str) -> bool:
+        return self.wanted.has_missing_words and text.lower() in MISSING
+
     def _compare_with_wanted(self, cell: Cell, readings: dict[str, Any]) -> None:
         kind = self.wanted.kind
         if kind is bool and cell.text.lower() not in BOOLEANS:
@@ -148,7 +158,10 @@ class Column:
             return plain_number(text, decimal)
         if self.wanted.kind is int and LONG_INTEGER.fullmatch(text):
             return int(text)
-        return parse_number(text, decimal)
+        number = parse_number(text, decimal)
+        if number is None and self.wanted.kind is float:
+            return nearest_float(text, decimal)
+        return number
 
     def _add_non_integer(self, cell: Cell) -> None:
         self.non_integer = self.non_integer or cell
@@ -188,7 +201,7 @@ class Column:
             if self.dotted and (not is_local or self.dotted.text.count(".") == 3):
                 raise self._ambiguous(self.dotted, "may be a number, a version or an address")
         for major, cell in self.padded.items():
-            if major in self.unpadded:
+            if major in self.unpadded and self.wanted.kind is not float:
                 raise self._ambiguous(cell, "may be a number or a version")
 
     def _ambiguous(self, cell: Cell, reason: str) -> QueueError:
@@ -253,7 +266,7 @@ class Column:
     def value(self, text: str) -> Any:
         """Convert a cell to the column's type. An empty one may become None."""
         stripped = text.strip()
-        if self.wanted.is_optional and not stripped:
+        if (self.wanted.is_optional and not stripped) or self._is_missing(stripped):
             return None
         if self.type == "boolean":
             return BOOLEANS.get(stripped.lower(), False)
@@ -271,7 +284,11 @@ def choose_formats(columns: Sequence[Column], separator: str, decimal: str | Non
     """Give each numeric column one decimal separator: `decimal`, its own, or the file's."""
     numeric = [column for column in columns if column.type == "number"]
     evident = {one for column in numeric if len(column.decimals) == 1 for one in column.decimals}
-    if separator == "," and not evident:
+    # In a `str` parameter, 19,99 may be a price or a list. It proves nothing, but raises a doubt.
+    is_in_doubt = any(
+        column.decimals == {","} and not column.is_declared_text for column in columns
+    )
+    if separator == "," and not evident and not is_in_doubt:
         evident = {"."}
     for column in numeric:
         if decimal:
@@ -289,6 +306,15 @@ def plain_number(text: str, decimal: str) -> str | None:
     if not NUMBERS[decimal].match(text):
         return None
     return text.replace("," if decimal == "." else ".", "").replace(decimal, ".")
+
+
+def nearest_float(text: str, decimal: str) -> float | None:
+    """Return the number, rounded to a float, or None if the text is not one or is too large."""
+    plain = plain_number(text, decimal)
+    if plain is None:
+        return None
+    number = float(plain)
+    return number if math.isfinite(number) else None
 
 
 def parse_number(text: str, decimal: str) -> int | float | None:

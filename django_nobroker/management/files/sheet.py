@@ -59,7 +59,7 @@ class CsvOptions:
     def column(self, name: str) -> Column:
         """Return a new column. The options for text override an annotation."""
         if self.is_text or name in self.text_columns:
-            return Column(name, Wanted(str))
+            return Column(name, Wanted(str), is_declared_text=True)
         return Column(name, self.wanted.get(name, Wanted()))
 
     @property
@@ -108,6 +108,13 @@ class Sheet:
         for line, cells in self._data():
             pairs = zip(self.columns, cells, strict=True)
             yield line, {column.name: column.value(cell) for column, cell in pairs if column.name}
+
+    @property
+    def advice_on_names(self) -> str:
+        """The next step if the columns' names are not those that are expected."""
+        if self._options.columns:
+            return "Check the names in --columns."
+        return f"To rename the columns, pass --header {self._header.line} and --columns."
 
     def _detect_separator(self) -> str:
         """Return the separator that splits the largest share of rows into equal widths."""

@@ -236,8 +236,9 @@ class Command(Verb):
         task = tasks.find(path)
         # A CSV file has its own warnings, and Pydantic converts or refuses such values.
         unwarned = {} if source.sheet or policy_of(task.func).pydantic else wanted_by(task)
+        on_names = f" {source.sheet.advice_on_names}" if source.sheet else ""
         for value in source:
-            args, kwargs = checked_call(task, call_of(value), f"Line {source.line}: ")
+            args, kwargs = checked_call(task, call_of(value), f"Line {source.line}: ", on_names)
             for name, advice in misfits(unwarned, kwargs):
                 self.warn(f"Line {source.line}: {name!r} {advice}")
                 del unwarned[name]
@@ -319,12 +320,18 @@ def write_tasks(task: Any, arguments: Sequence[Arguments]) -> Sequence[Written]:
     return [(result.id, task.queue_name, result.id not in before) for result in results]
 
 
-def checked_call(task: Any, arguments: Arguments, prefix: str = "") -> Arguments:
-    """Return the arguments; raise QueueError if the task does not accept them."""
+def checked_call(
+    task: Any, arguments: Arguments, prefix: str = "", on_names: str = ""
+) -> Arguments:
+    """Return the arguments; raise QueueError if the task does not accept them.
+
+    `on_names` is the advice for arguments that don't match the task's parameters.
+    """
     try:
         check_arguments(task, *typed.dump(task, *arguments))
     except (TypeError, ValueError) as error:
-        raise QueueError(f"{prefix}{error}{format_hint(task, error)}") from None
+        advice = on_names if calls.mismatch(task, *arguments) else ""
+        raise QueueError(f"{prefix}{error}{format_hint(task, error)}{advice}") from None
     return arguments
 
 
