@@ -6,6 +6,7 @@ The types come from the function's annotations. Nothing in a row can choose one.
 from __future__ import annotations
 
 import inspect
+import logging
 import re
 import sys
 from collections import abc
@@ -38,6 +39,8 @@ from ..values.arguments import plain_signature
 
 if TYPE_CHECKING:
     from .framework import Task
+
+logger = logging.getLogger("django_nobroker")
 
 Convert = Callable[[Any], Any]
 Arguments = tuple[list[Any], dict[str, Any]]
@@ -211,6 +214,7 @@ def _named_codec(function: Callable[..., Any], name: str) -> Codec | None:
                 f"{subject}, which needs Pydantic 2.11 or newer: {error}. Install django-nobroker "
                 "with its pydantic extra."
             ) from error
+    what = "return value" if name == "return" else f"parameter {name!r}"
     try:
         hint = type_hint(function, name, include_extras=uses_pydantic)
         if not uses_pydantic:
@@ -219,10 +223,16 @@ def _named_codec(function: Callable[..., Any], name: str) -> Codec | None:
             return None
         converter = Converter(hint)
     except Exception as error:
-        what = "return value" if name == "return" else f"parameter {name!r}"
         raise QueueError(
             f"{subject}, but the annotation of its {what} cannot be used: {error}."
         ) from error
+    if converter.may_empty_values:
+        logger.warning(
+            "%s, but the annotation of its %s has an Iterable in a union, as the message types of "
+            "some SDKs do. Pydantic may empty such a value. Use a list, such as list[dict].",
+            subject,
+            what,
+        )
     write = converter.dump_result if name == "return" else converter.dump_argument
     return Codec(getattr(hint, "__name__", "value"), write, converter.load)
 

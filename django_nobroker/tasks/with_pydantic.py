@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -35,6 +36,7 @@ class Converter:
         self._adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(hint)
         # Pydantic would put off the error for an undefined name until the first value.
         self._adapter.rebuild()
+        self.may_empty_values = _has_iterable_in_union(self._adapter.core_schema)
 
     def load(self, value: Any) -> Any:
         """Validate a value, or its stored form."""
@@ -90,6 +92,19 @@ class Converter:
         return json.loads(text)
 
 
+def _has_iterable_in_union(schema: Any) -> bool:
+    """Return whether a union has an `Iterable`, which Pydantic uses up while it tries a choice."""
+    if isinstance(schema, list | tuple):
+        return any(map(_has_iterable_in_union, schema))
+    if not isinstance(schema, dict):
+        return False
+    if schema.get("type") == "union":
+        for choice in schema.get("choices", ()):
+            if isinstance(choice, dict) and choice.get("type") == "generator":
+                return True
+    return any(map(_has_iterable_in_union, schema.values()))
+
+
 def _parts(value: Any) -> dict[Any, Any]:
     """Return the fields or items of a value, without its private attributes."""
     if isinstance(value, pydantic.RootModel):
@@ -134,7 +149,7 @@ def _refuse_changes(sent: Any, received: Any, path: Path) -> None:
             _refuse_changes(part, received_parts[name], (*path, name))
         return
     are_nan = sent != sent and received != received
-    if sent == received or are_nan:
+    if sent == received or are_nan or _is_same_moment(sent, received):
         return
     if isinstance(sent, SECRETS):
         raise SerializationError(
@@ -145,6 +160,14 @@ def _refuse_changes(sent: Any, received: Any, path: Path) -> None:
         f"would arrive with another value at {_dotted(path)}. Check its type, validators and "
         "serializers, and that it isn't excluded"
     )
+
+
+def _is_same_moment(sent: Any, received: Any) -> bool:
+    # A time in an hour that its zone repeats or skips never equals one with another tzinfo.
+    are_aware = all(
+        isinstance(value, datetime) and value.utcoffset() is not None for value in (sent, received)
+    )
+    return are_aware and sent - received == timedelta(0)
 
 
 def _dotted(path: Path) -> str:

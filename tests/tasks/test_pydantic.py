@@ -4,17 +4,19 @@ import dataclasses
 import re
 import sys
 import traceback
+from collections.abc import Iterable
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any
 from unittest import mock
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pydantic
 from asgiref.sync import async_to_sync
 from django.test import TestCase, tag
-from pydantic import AfterValidator, BaseModel, Field, SecretStr
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr
 
 import django_nobroker
 from django_nobroker import Job, QueueError, task
@@ -74,6 +76,10 @@ class Unfinished(BaseModel):
     part: "Missing"  # noqa: F821
 
 
+class Message(BaseModel):
+    content: str | Iterable[dict]
+
+
 @dataclasses.dataclass
 class Visit:
     on: date
@@ -93,6 +99,9 @@ def take(
     data: bytes = b"",
     ratio: float | None = None,
     options: dict[str, Any] | None = None,
+    at: datetime | None = None,
+    naive: Annotated[datetime, PlainSerializer(lambda at: at.replace(tzinfo=None))] | None = None,
+    rounded: Annotated[datetime, PlainSerializer(lambda at: at.replace(second=0))] | None = None,
     plain=None,
 ):
     received.append(dict(locals()))
@@ -171,6 +180,17 @@ class ArgumentTests(PydanticTestCase):
         self.assert_refused("another value at the top level", ratio=float("nan"))
         self.assert_refused("cannot be written as JSON", data=b"\xff" + SECRET.encode())
 
+    def test_time_in_a_repeated_hour_arrives_as_the_same_moment_or_is_refused(self):
+        berlin = ZoneInfo("Europe/Berlin")
+        times = [datetime(2027, 10, 31, 2, 30, 5, tzinfo=berlin, fold=fold) for fold in (0, 1)]
+        self.assert_refused("'naive' would arrive with another value", naive=times[1])
+        self.assert_refused("'rounded' would arrive with another value", rounded=times[1])
+        for at in times:
+            take.enqueue(at=at, strict=Strict(at=at))
+        run_due(raise_errors=True)
+        moments = [(call["at"].timestamp(), call["strict"].at.timestamp()) for call in received]
+        self.assertEqual(moments, [(at.timestamp(), at.timestamp()) for at in times])
+
     def test_error_has_path_and_code_but_no_input(self):
         self.assert_refused(r"take: .*'order' .* int_parsing at number", order={"number": SECRET})
         self.assert_refused("value_error at number", card={"number": SECRET})
@@ -243,6 +263,26 @@ class ResultTests(PydanticTestCase):
         tasks = {"default": {"BACKEND": f"{FRAMEWORK}.backends.dummy.DummyBackend"}}
         with self.settings(TASKS=tasks):
             self.assertEqual(async_to_sync(log_in.acall)(True), {"key": "**********"})
+
+
+class IterableTests(PydanticTestCase):
+    def enqueue_twice(self, annotations):
+        forget_annotations()
+        self.addCleanup(forget_annotations)
+        with mock.patch.dict(take.func.__annotations__, annotations):
+            take.enqueue()
+            take.enqueue()
+
+    def test_iterable_in_a_union_warns_once(self):
+        for name, what in (("return", "return value"), ("plain", "parameter 'plain'")):
+            with self.subTest(name), self.assertLogs("django_nobroker", "WARNING") as logs:
+                self.enqueue_twice({name: list[Message]})
+            [line] = logs.output
+            self.assertRegex(line, f"take has pydantic=True.*its {what} has an Iterable in a union")
+
+    def test_other_iterables_and_unions_do_not_warn(self):
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            self.enqueue_twice({"return": Iterable[int] | None, "plain": str | list[dict]})
 
 
 class ExtraTests(PydanticTestCase):
