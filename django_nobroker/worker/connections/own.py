@@ -202,14 +202,18 @@ class WorkerConnection:
         self._log_outage(error)
 
     def _log_outage(self, error: Error) -> None:
-        is_full = sql.dialect(connections[self.alias]).is_full(error)
-        message = "The worker cannot use the database %r while %s: %s. "
-        message += "Check its free disk space. Retrying." if is_full else "Retrying."
+        dialect = sql.dialect(connections[self.alias])
+        advice = ""
+        if dialect.is_full(error):
+            advice = "Check its free disk space. "
+        elif dialect.is_file_read_only(error):
+            advice = "Check the permissions of its files and their folder. "
+        message = f"The worker cannot use the database %r while %s: %s. {advice}Retrying."
         args = self.alias, self.activity, one_line(error)
         if not self._outages.log(one_line(error), logging.WARNING, message, *args):
             return
-        # A full database still answers queries, which is no sign of recovery.
-        self._logs_recovery = not is_full
+        # A full or read-only database still answers queries, which is no sign of recovery.
+        self._logs_recovery = not advice
 
     def _up(self) -> None:
         shortage_of(self.alias).note_worker_connected()
