@@ -70,6 +70,8 @@ class FindingTests(PageTestCase):
         count_attempts("shop.pay", done=[1] * 50, failed=1)
         page = self.client.get(URL)
         self.assertContains(page, "No problems found.")
+        # The verdict ignores jobs that wait at a limit or a rate, so it must not deny them.
+        self.assertContains(page, "no jobs are piling up for lack of workers")
         self.assertContains(page, "of 4 slots in use")
 
     def failing_rows(self, page=None):

@@ -458,7 +458,7 @@ class AdminTests(MessageTestCase):
 
     def test_send_is_logged_without_its_value(self):
         page = self.client.post(self.url, {"name": "approval", "value": '"<b>"'}, follow=True)
-        self.assertContains(page, "not received yet: &quot;&lt;b&gt;&quot;")
+        self.assertContains(page, "arrived, not read yet: &quot;&lt;b&gt;&quot;")
         self.assertEqual(LogEntry.objects.get().change_message, "Sent the message “approval”.")
         self.assertContains(
             self.client.post(self.url, {"name": "approval", "value": "1"}, follow=True),

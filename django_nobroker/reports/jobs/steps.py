@@ -127,7 +127,7 @@ def _message_status(step: Any) -> str:
     if step.has_message:
         value = in_a_line(pretty_json(step.message, is_long=True))
         value = value if len(value) <= MAX_LINE else f"{value[:MAX_LINE]}…"
-        return (_("received %s") if step.finished_at else _("not received yet: %s")) % value
+        return (_("received %s") if step.finished_at else _("arrived, not read yet: %s")) % value
     if step.finished_at is not None:
         return _("timed out")
     if step.wake_at is None:
