@@ -108,6 +108,11 @@ class AnnotationTests(TestCase):
         self.assertEqual(self.column("express", "True", ""), "[true, false]")
         self.assertRegex(self.warnings, "'express' has empty cells, first on line 3")
 
+    def test_empty_number_that_is_not_optional_is_none_with_a_warning(self):
+        jobs = self.enqueue("order,postcode\n1,a\n,b\n", "--header", "1")
+        self.assertEqual([kwargs["order"] for kwargs in jobs], [1, None])
+        self.assertRegex(self.warnings, "'order' has empty cells, first on line 3.*read as None")
+
     def test_column_that_does_not_fit_is_read_by_its_values_with_a_warning(self):
         for name, cells, expected in (
             ("express", ("False", "maybe"), '["False", "maybe"]'),

@@ -211,20 +211,27 @@ class Column:
             f"for numbers, or --text-column {self.name!r:.80} to keep the text."
         )
 
-    def note(self) -> str | None:
-        """Return a warning if the column's type may be unexpected."""
+    def notes(self) -> list[str]:
+        """Return warnings if the column's values may be unexpected."""
         if self.wanted.kind is str:
-            return None
-        if self.type == "boolean":
-            return self._note_on_blank()
-        return self._note_on_misfit() or self._note_on_guess()
+            return []
+        notes = [self._note_on_blank()]
+        if self.type != "boolean":
+            notes.append(self._note_on_misfit() or self._note_on_guess())
+        return [note for note in notes if note]
 
     def _note_on_blank(self) -> str | None:
         if self.blank is None or self.wanted.is_optional:
             return None
+        if self.type == "boolean":
+            value = "false"
+        elif self.wanted.kind in (int, float):
+            value = repr(self.value(""))
+        else:
+            return None
         return (
             f"Column {self.name!r:.80} has empty cells, first on line {self.blank.line}. They are "
-            "read as false."
+            f"read as {value}."
         )
 
     def _note_on_misfit(self) -> str | None:

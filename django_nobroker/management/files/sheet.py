@@ -231,7 +231,7 @@ class Sheet:
             if not column.name and not column.is_empty:
                 self._skip_row_numbers(number, column)
         choose_formats(self.columns, self._separator, self._options.decimal)
-        self.notes += [note for column in self.columns if (note := column.note())]
+        self.notes += [note for column in self.columns for note in column.notes()]
 
     def _skip_row_numbers(self, number: int, unnamed: Column) -> None:
         """Accept the column that pandas and R write first. Refuse any other without a name."""
