@@ -24,12 +24,10 @@ from ..output import logs
 from ..tasks import SUPPORTED, loading_if_unknown
 from ..values.failures import Failure, first_line
 from ..values.redaction import Redactor
-from .execution.loop import ScriptLoop
 from .runtime.process import is_main_thread
 
 if TYPE_CHECKING or SUPPORTED:
-    from ..tasks.backends import is_ours
-    from ..tasks.framework import Task, task_backends
+    from ..tasks.framework import Task
 
 logger = logging.getLogger("django_nobroker")
 
@@ -101,21 +99,6 @@ def import_task_modules() -> None:
         with suppress(Exception, SystemExit):
             import_module(f"{app.name}.tasks")
     logs.enable()
-
-
-def import_tasks_for_threads() -> None:
-    """Import the apps' tasks for a worker whose jobs run on threads. They may need the main one."""
-    if is_main_thread() and _has_backend():
-        # Creating it gives this thread a loop, for modules that call asyncio.get_event_loop().
-        ScriptLoop()
-        import_task_modules()
-
-
-def _has_backend() -> bool:
-    """Return whether TASKS uses this package. If not, `tasks` modules are another framework's."""
-    with suppress(Exception):
-        return SUPPORTED and any(map(is_ours, task_backends.all()))
-    return False
 
 
 def main_thread_advice(error: BaseException) -> str:

@@ -63,6 +63,12 @@ def end():
 
 os.register_at_fork(before=end)
 """
+ANNOUNCES_START = """
+from django_nobroker.signals import worker_started
+
+worker_started.connect(lambda **kwargs: print("receiver ran"), weak=False)
+urlpatterns = []
+"""
 CAN_FORK = hasattr(os, "fork")
 
 
@@ -113,9 +119,18 @@ class ProjectTests(TransactionTestCase):
         finish(self.start("--burst", *SLOTS.options))
         self.assertEqual(states(*jobs), ["done", "done"])
 
-    def test_log_says_that_another_module_needs_the_main_thread(self):
+    def test_threads_import_a_tasks_module_only_for_a_job_and_after_worker_started(self):
+        self.append("tasks", "print('loading a model')\n")
+        (self.app / "urls.py").write_text(ANNOUNCES_START)
+        self.enqueue()
+        other_queue = finish(self.start("--burst", "-q", "emails", *SLOTS.options))
+        self.assertNotIn("loading a model", other_queue)
+        output = finish(self.start("--burst", *SLOTS.options))
+        self.assertLess(output.index("receiver ran"), output.index("loading a model"))
+
+    def test_log_says_that_a_module_that_also_fails_there_needs_the_main_thread(self):
         self.append("settings", "NOBROKER = {'QUEUES': {'raw': {'HANDLER': 'site_app.chat.f'}}}\n")
-        self.append("chat", NEEDS_MAIN_THREAD)
+        self.append("chat", NEEDS_MAIN_THREAD + "raise ValueError('Duplicated timeseries')\n")
         self.enqueue()
         Job.objects.update(task="site_app.chat.announce")
         Queue("raw").enqueue({})
