@@ -34,14 +34,26 @@ class Server(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def server():
-    """Set Sentry up for a server that runs here; return the items that it gets."""
+def receiver():
+    """Run a server here. It has a `dsn`, and the `items` that it gets."""
     with HTTPServer(("127.0.0.1", 0), Server) as http:
         http.items = []
+        http.dsn = f"http://key@127.0.0.1:{http.server_port}/1"
         thread = threading.Thread(target=http.serve_forever, args=[0.01])
         thread.start()
+        try:
+            yield http
+        finally:
+            http.shutdown()
+            thread.join()
+
+
+@contextmanager
+def server():
+    """Set Sentry up for a server that runs here; return the items that it gets."""
+    with receiver() as http:
         sentry_sdk.init(
-            dsn=f"http://key@127.0.0.1:{http.server_port}/1",
+            dsn=http.dsn,
             traces_sample_rate=1.0,
             default_integrations=HAS_DEFAULTS,
             integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.ERROR)],
@@ -52,8 +64,6 @@ def server():
             sentry_sdk.flush(10)
             sentry_sdk.get_client().close()
             sentry_sdk.get_global_scope().set_client(None)
-            http.shutdown()
-            thread.join()
 
 
 @contextmanager

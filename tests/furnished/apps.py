@@ -1,0 +1,14 @@
+from django.apps import AppConfig
+from django.db.backends.signals import connection_created
+
+from . import parts
+
+
+class FurnishedConfig(AppConfig):
+    name = "tests.furnished"
+
+    def ready(self):
+        if parts.has("wrapper"):
+            connection_created.connect(parts.add_wrapper)
+        if parts.has("session_setup"):
+            connection_created.connect(parts.set_up_session)

@@ -1,0 +1,1 @@
+"""An app whose tasks the site's workers don't serve."""
