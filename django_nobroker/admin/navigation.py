@@ -7,12 +7,12 @@ A count comes from the ModelAdmin that its link opens, so it follows a project's
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, NamedTuple
 
 from django.db.models import Model
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
+from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 
 from ..models import DeadLetter, Job, State

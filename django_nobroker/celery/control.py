@@ -5,7 +5,6 @@ The processes that share a host and a --name are one node, like the pool of a Ce
 
 from __future__ import annotations
 
-from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +12,7 @@ from celery import Celery
 from celery.utils.functional import maybe_list
 from celery.worker import control as panel
 from celery.worker import state as worker_state
+from django.utils.functional import cached_property
 from kombu import Queue
 
 from .. import conf, sql

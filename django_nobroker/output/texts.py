@@ -10,9 +10,10 @@ import json
 import re
 from collections.abc import Container
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Self
 
+from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 
 from .. import conf

@@ -10,9 +10,9 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import cached_property
 
 from django.db import connections
+from django.utils.functional import cached_property
 
 from .. import sql
 from ..clock import Now

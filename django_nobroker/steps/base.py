@@ -9,11 +9,12 @@ import inspect
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from django.db import IntegrityError, connections, transaction
 from django.utils.asyncio import async_unsafe
+from django.utils.functional import cached_property
 
 from .. import compat, sql
 from ..clock import Now

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.db.models import Manager, QuerySet
+from django.utils.functional import cached_property
 
 from ..clock import Ahead, Now
 from ..exceptions import MessageTimeout

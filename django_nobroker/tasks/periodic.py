@@ -9,11 +9,12 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from functools import cache, cached_property
+from functools import cache
 from typing import Any
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
+from django.utils.functional import cached_property
 
 from .. import conf, sql
 from ..exceptions import NotATask, QueueError, SerializationError, UnknownTask

@@ -11,9 +11,10 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
+
+from django.utils.functional import cached_property
 
 from ..exceptions import SerializationError
 from . import credentials, masks, payloads

@@ -23,6 +23,7 @@ from django.contrib.admin import ModelAdmin
 from django.core.management import get_commands, load_command_class
 from django.db.models import Model
 from django.dispatch import Signal
+from django.utils import functional
 
 PACKAGE = "django_nobroker"
 # Public modules. None stands for `__all__`, or else the classes and signals that a module defines.
@@ -72,7 +73,14 @@ MODULES = {
     ".urls": ["urlpatterns"],
 }
 PROTOCOLS = ("__aenter__", "__call__", "__contains__", "__enter__", "__iter__", "__len__")
-METHODS = (property, cached_property, classmethod, staticmethod, type(lambda: None))
+METHODS = (
+    property,
+    cached_property,
+    functional.cached_property,
+    classmethod,
+    staticmethod,
+    type(lambda: None),
+)
 
 
 def early_imports(root):

@@ -8,10 +8,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
 
 from django.db.models import Max
 from django.db.models.functions import Left
+from django.utils.functional import cached_property
 
 from ...fields import RawTextField
 from ...models import Attempt

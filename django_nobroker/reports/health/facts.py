@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import IntEnum, auto
-from functools import cached_property
 from typing import Any
+
+from django.utils.functional import cached_property
 
 from ...clock import Now
 from ...models import WorkerProcess

@@ -9,12 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import cached_property, reduce
+from functools import reduce
 from itertools import pairwise
 from operator import and_, or_
 from typing import Any, NamedTuple
 
 from django.db.models import BooleanField, Case, Q, When
+from django.utils.functional import cached_property
 
 from ...models import Job, JobQuerySet
 from ...models.membership import Among

@@ -10,13 +10,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from difflib import get_close_matches
-from functools import cached_property
 from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from django.conf import settings
 from django.db import connections
 from django.db.models import Count, Max, Min, TextChoices
+from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from ... import sql

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import cached_property
 
 from django.db import connections
+from django.utils.functional import cached_property
 
 from ... import sql
 from ...clock import Now

@@ -6,9 +6,11 @@ import hashlib
 import inspect
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from string import Formatter
 from typing import Any, NamedTuple
+
+from django.utils.functional import cached_property
 
 from ... import conf, tasks
 from ...exceptions import QueueError
