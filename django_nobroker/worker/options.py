@@ -18,7 +18,7 @@ from .prefetching import MAX_PREFETCH_SECONDS
 
 MAX_CONCURRENCY = 100_000
 # See `WorkerOptions.starts_jobs_in_groups`.
-MANY_SLOTS = 100
+MANY_SLOTS = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

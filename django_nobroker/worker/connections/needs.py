@@ -10,6 +10,7 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import sql
+from .sharing import place_limit
 
 if TYPE_CHECKING:
     from ..host import Host
@@ -27,7 +28,7 @@ def log_connection_needs(
     """Log how many sessions a worker needs, where there may be too few."""
     needed = sql.needed_sessions(options.concurrency)
     if options.shared_connections is not None:
-        needed = min(needed, options.shared_connections)
+        needed = min(needed, place_limit(options.shared_connections, is_for_log=True))
     pool_size = sql.pool_size(connection)
     if pool_size is not None and pool_size < needed:
         logger.warning(

@@ -1,7 +1,10 @@
 """The sessions that the jobs of a worker share under `--shared-connections`.
 
 A thread needs one of N *places* to be connected. It gets that place's session from the idle ones,
-or else opens a new one, so there are at most N sessions. `borrowing` is the thread's side of this.
+or else opens a new one. `borrowing` is the thread's side of this.
+
+A thread must not wait for holders that are waiting for it. So one that holds another session, or
+the lock of a log handler, may exceed N: see `place_limit`.
 
 Threads that wait don't poll, because there may be thousands. A place is handed to the first in
 line, and the watcher calls `SessionPools.check` for whatever depends on time.
@@ -13,10 +16,12 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.db import connections
 
 from ... import sql
 from ...clock import monotonic
@@ -34,6 +39,22 @@ CLOSE_AFTER = 60.0
 EXPLAIN_AFTER = 1.0
 
 
+def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False) -> int:
+    """Return how many places there are for a thread: N, and usually up to 2N.
+
+    The limit rises with each session that the thread holds, and is highest in a log handler. So
+    whoever has taken the last place of a limit holds more than those that wait for it, and can
+    go on.
+    """
+    databases = max(2, len(connections.settings))
+    highest = size + max(size, databases)
+    if is_for_log:
+        return highest
+    if other_sessions:
+        return highest - max(1, databases - other_sessions)
+    return size
+
+
 class IdleSession(NamedTuple):
     """A session that no job has changed, and the parameters that it was opened with."""
 
@@ -49,17 +70,22 @@ class IdleSession(NamedTuple):
 class SessionPool:
     """The places and the idle sessions of one database. Thread-safe."""
 
-    def __init__(self, alias: str, size: int) -> None:
+    def __init__(self, alias: str, size: int, wake_claimer: Callable[[], None]) -> None:
         self.alias = alias
         self.size = size
+        self._wake_claimer = wake_claimer
         self.is_closed = False
         self._pid = os.getpid()
         self._lock = threading.Lock()
         # Who has a place, and since when. The oldest comes first.
         self._holders: dict[Borrower, float] = {}
+        # The urgent ones come first.
         self._line: deque[Borrower] = deque()
-        # When the line formed or last moved.
+        # Those in line whose jobs haven't had a place yet.
+        self._newcomers: set[Borrower] = set()
+        # When the line formed or last moved, and whether it only moved because it had stalled.
         self._moved_at = 0.0
+        self._is_stalled = False
         self._idle: list[IdleSession] = []
         self._explained: set[tuple[str, str]] = set()
 
@@ -68,14 +94,24 @@ class SessionPool:
         """Whether a job has forked this process, which must not use the parent's sessions."""
         return os.getpid() != self._pid
 
-    def request(self, borrower: Borrower) -> bool:
+    @property
+    def is_crowded(self) -> bool:
+        """Whether no more jobs should start, because a job that has started delays a deploy.
+
+        It is false after a stall, because the holders may be waiting for a job that hasn't started.
+        """
+        return len(self._newcomers) > self.size and not self._is_stalled
+
+    def request(self, borrower: Borrower, *, is_newcomer: bool = False) -> bool:
         """Grant a place and return True, or put the borrower in line."""
         with self._lock:
-            if len(self._holders) < self.size:
+            if len(self._holders) < borrower.limit:
                 self._grant(borrower)
                 return True
             if not self._line:
-                self._moved_at = monotonic()
+                self._note_move()
+            if is_newcomer:
+                self._newcomers.add(borrower)
             if borrower.is_urgent():
                 self._line.appendleft(borrower)
             else:
@@ -85,14 +121,18 @@ class SessionPool:
     def leave(self, borrower: Borrower, idle: IdleSession | None = None) -> None:
         """Give up a place or the wait for one, and leave a session for the next holder."""
         with self._lock:
+            was_crowded = self.is_crowded
             if self._holders.pop(borrower, None) is not None:
                 if idle is not None and not self.is_closed:
                     self._idle.append(idle)
                     idle = None
-                self._advance()
+                if (successor := self._next_in_line()) is not None:
+                    self._admit(successor)
             elif not borrower.has_place and borrower in self._line:
-                self._line.remove(borrower)
+                self._leave_line(borrower)
             borrower.has_place = False
+            if was_crowded and not self.is_crowded:
+                self._wake_claimer()
         if idle is not None:
             idle.close()
 
@@ -121,7 +161,9 @@ class SessionPool:
                 # The holders may be waiting for a job in line. The oldest keeps its session, but
                 # no longer counts, so the limit is exceeded until it has finished.
                 del self._holders[oldest]
-                self._advance()
+                self._admit(first)
+                self._is_stalled = True
+                self._wake_claimer()
         if is_stalled:
             self._explain(oldest, "One more is opened until it ends, so that other jobs can go on.")
         elif now - first.asked_at >= EXPLAIN_AFTER:
@@ -138,14 +180,32 @@ class SessionPool:
         self._close_idle(0.0, wait=1.0)
 
     def _grant(self, borrower: Borrower) -> None:
-        self._holders[borrower] = self._moved_at = monotonic()
+        self._holders[borrower] = monotonic()
         borrower.has_place = True
 
-    def _advance(self) -> None:
-        if self._line:
-            borrower = self._line.popleft()
-            self._grant(borrower)
-            borrower.wakeup.set()
+    def _next_in_line(self) -> Borrower | None:
+        """Return the first borrower whose limit has a free place."""
+        for borrower in self._line:
+            if len(self._holders) < borrower.limit:
+                return borrower
+            if not borrower.is_urgent():
+                # None of the rest has a higher limit.
+                break
+        return None
+
+    def _admit(self, borrower: Borrower) -> None:
+        self._leave_line(borrower)
+        self._note_move()
+        self._grant(borrower)
+        borrower.wakeup.set()
+
+    def _leave_line(self, borrower: Borrower) -> None:
+        self._line.remove(borrower)
+        self._newcomers.discard(borrower)
+
+    def _note_move(self) -> None:
+        self._moved_at = monotonic()
+        self._is_stalled = False
 
     def _close_idle(self, seconds: float, *, wait: float) -> None:
         with self._lock:
@@ -169,7 +229,7 @@ class SessionPool:
             job.handler_name,
             self.size,
             self.alias,
-            holder.reason_to_keep() or "a query or a sync_to_async() call takes long",
+            holder.reason_to_keep() or "a login, a query or a sync_to_async() call takes long",
             effect,
             extra=about(job),
         )
@@ -180,13 +240,19 @@ class SessionPool:
 class SessionPools:
     """The `SessionPool` of each database, for one run of a worker."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, wake_claimer: Callable[[], None]) -> None:
         self._size = size
+        self._wake_claimer = wake_claimer
         self._by_alias: dict[str, SessionPool] = {}
 
     def pool_of(self, alias: str) -> SessionPool:
         """Return the pool of a database."""
-        return self._by_alias.setdefault(alias, SessionPool(alias, self._size))
+        return self._by_alias.setdefault(alias, SessionPool(alias, self._size, self._wake_claimer))
+
+    @property
+    def is_crowded(self) -> bool:
+        """See `SessionPool.is_crowded`."""
+        return any(pool.is_crowded for pool in list(self._by_alias.values()))
 
     def check(self) -> None:
         """See `SessionPool.check`. The watcher calls this several times a second."""
