@@ -14,7 +14,8 @@ Who may close a connection, and when:
                    around an async job, and when the thread ends           ThreadConnections.close
                    between two ticks of Celery's beat, in a shortage       close_scarce
                    with --shared-connections, after a job and after each   give_back
-                   sync_to_async() call; the session stays open
+                   sync_to_async() call, log statement or query of
+                   remember(); the session stays open
     other threads  only while its thread is idle: in a shortage, when its  IdleCloser
                    executor shuts down, or after a minute, unless it is
                    the last that the process has for jobs
@@ -78,6 +79,10 @@ class ThreadConnections:
         self.scoped: AttemptThread | None = None
         # Any thread may set it, to end this one's wait for a shared session.
         self.wakeup = threading.Event()
+        # True while middleware runs before the handler.
+        self.is_in_middleware = False
+        # The databases that the job may no longer use, and the message of the error that it gets.
+        self.lost_sessions: dict[str, str] = {}
         self._session_pools: SessionPools | None = None
         self._borrowers: dict[str, Borrower] = {}
         self._is_in_sync_call = False
@@ -165,6 +170,32 @@ class ThreadConnections:
             if not is_nested:
                 self.give_back()
 
+    @contextmanager
+    def borrowing_briefly(self, alias: str) -> Iterator[None]:
+        """Give a shared session back after the block, unless the job had it before."""
+        borrower = self._borrowers.get(alias)
+        had_place = borrower is not None and borrower.has_place
+        try:
+            yield
+        finally:
+            if borrower is not None and not had_place:
+                borrower.give_back()
+
+    @contextmanager
+    def guarding_session(self, alias: str, error: str) -> Iterator[None]:
+        """Let the block reconnect. If the job depended on the old session, fail its later queries.
+
+        They would otherwise run without its tenant, role or locks. `error` is their message.
+        """
+        managed = self._by_alias[alias]
+        was_lost = self.lost_sessions.pop(alias, None) is not None
+        had_state = managed.may_hold_job_state
+        try:
+            yield
+        finally:
+            if was_lost or (had_state and not managed.may_hold_job_state):
+                self.lost_sessions[alias] = error
+
     def close_scarce(self) -> None:
         """Close the connections to databases that have too few, and leave the others alone."""
         for managed in self.scarce():
@@ -182,6 +213,7 @@ class ThreadConnections:
     def detach(self) -> None:
         """Undo `attach`."""
         self.scoped = None
+        self.lost_sessions.clear()
 
     def interrupt(self, *, for_good: bool = False) -> list[sql.Session]:
         """Call `interrupt` on each connection, and return the open sessions. From any thread."""

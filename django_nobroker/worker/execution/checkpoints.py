@@ -23,9 +23,10 @@ the handler has swallowed.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from typing import Any
 
@@ -37,13 +38,24 @@ from ...clock import monotonic
 from ...exceptions import LeaseLost, MessageTimeout
 from ...models import Step
 from ...outcomes import Snooze, Suspend
+from ...output.logs import about
 from ...steps import Checkpoints
 from ...values.failures import members_of
 from ..claimed import ClaimedJob, Fault, LeaseState, Phase
+from ..connections.registry import this_thread
 from .atomic import exclusive_write, lock_if_needed
+
+logger = logging.getLogger("django_nobroker")
 
 # Seconds for the worker's other threads to take SQLite's write lock, which is not fair.
 HANDOVER = 0.001
+LOST_SESSION = (
+    "{job} lost its session with the database {alias!r} around a remembered call, and with it any "
+    "tenant, setting or lock that the job or a middleware had set. Its next attempt gets the saved "
+    "results. If this keeps happening, raise the server's timeout for idle sessions."
+)
+
+_warned_handlers: set[str] = set()
 
 
 class WorkerCheckpoints(Checkpoints):
@@ -141,6 +153,19 @@ class WorkerCheckpoints(Checkpoints):
         if not is_early_exit:
             self._suspend_if_stopping()
 
+    @contextmanager
+    def own_queries(self) -> Iterator[None]:
+        if (thread := this_thread.connections) is not None:
+            error = LOST_SESSION.format(job=self.job, alias=self.alias)
+            with thread.borrowing_briefly(self.alias), thread.guarding_session(self.alias, error):
+                yield
+        elif self._claimed.scope is not None and connections[self.alias].connection is None:
+            # On a library's thread, nothing else would return the connection to Django's pool.
+            with closing(connections[self.alias]):
+                yield
+        else:
+            yield
+
     def before_call(self) -> None:
         self._raise_pending()
         self._suspend_if_over()
@@ -154,7 +179,22 @@ class WorkerCheckpoints(Checkpoints):
 
     def suspend(self, seconds: float, message: str | None = None) -> None:
         self._suspension = Suspend(seconds, message)
+        if seconds and self.is_in_call:
+            self._warn_of_wait_in_call()
         raise self._suspension
+
+    def _warn_of_wait_in_call(self) -> None:
+        job = self.job
+        if job.handler_name in _warned_handlers:
+            return
+        _warned_handlers.add(job.handler_name)
+        logger.warning(
+            "%s: %s waits inside a remembered function, which will start again after the wait. "
+            "Call sleep() and receive() outside that function, or remember each call in it.",
+            job,
+            job.handler_name,
+            extra=about(job),
+        )
 
     def _raise_pending(self) -> None:
         claimed = self._claimed
