@@ -19,6 +19,12 @@ ADVICE = (
 )
 
 
+def usage(prompt: str, text: str) -> dict[str, int]:
+    """Return what a call costs, at four characters a token."""
+    sent, received = len(prompt) // 4, len(text) // 4
+    return {"prompt_tokens": sent, "completion_tokens": received, "total_tokens": sent + received}
+
+
 class LanguageModel:
     """Serves from entry to exit of the context. Tests override `refusal`, `reply` and `words`."""
 
@@ -68,6 +74,8 @@ class _Server(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     server: _Server
+    # Connections stay open between requests, as with a real API.
+    protocol_version = "HTTP/1.1"
     timeout = 10
 
     def do_POST(self) -> None:
@@ -83,11 +91,13 @@ class _Handler(BaseHTTPRequestHandler):
             if refusal := model.refusal(prompt):
                 self._refuse(*refusal)
             elif request.get("stream"):
-                self._stream(model.words(prompt))
+                self._stream(prompt)
             else:
-                message = {"role": "assistant", "content": model.reply(prompt)}
-                self._send(HTTPStatus.OK, {"choices": [{"index": 0, "message": message}]})
+                text = model.reply(prompt)
+                choice = {"index": 0, "message": {"role": "assistant", "content": text}}
+                self._send(HTTPStatus.OK, {"choices": [choice], "usage": usage(prompt, text)})
         except ConnectionError:
+            self.close_connection = True
             model.hung_up.set()
 
     def _refuse(self, status: int, code: str) -> None:
@@ -103,14 +113,20 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def _stream(self, words: Iterator[str]) -> None:
+    def _stream(self, prompt: str) -> None:
         self.send_response(HTTPStatus.OK)
         self.send_header("Content-Type", "text/event-stream")
+        self.send_header("Connection", "close")
         self.end_headers()
-        for word in words:
-            chunk = {"choices": [{"index": 0, "delta": {"content": word}}]}
-            self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
+        text = ""
+        for word in self.server.model.words(prompt):
+            text += word
+            self._send_chunk({"choices": [{"index": 0, "delta": {"content": word}}]})
+        self._send_chunk({"choices": [], "usage": usage(prompt, text)})
         self.wfile.write(b"data: [DONE]\n\n")
+
+    def _send_chunk(self, chunk: Any) -> None:
+        self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
 
     def log_message(self, format: str, *args: Any) -> None:
         """Log nothing."""

@@ -11,6 +11,7 @@ from django.utils import timezone
 
 from .assistant.models import Answer, Budget  # noqa: F401 - registers them
 from .imports.models import Contact, Upload  # noqa: F401 - registers them
+from .media.models import Passage  # noqa: F401 - registers it
 
 
 class Product(models.Model):

@@ -40,4 +40,10 @@ def open_assistant(case):
     with mock.patch.dict(os.environ, no_proxy="127.0.0.1"):
         case.tasks = import_module("testproject.shop.assistant.tasks")
     case.limits = import_module("testproject.shop.assistant.limits")
-    case.tasks.client.base_url = case.model.url
+    # Each worker has its own event loop, to which an open connection would be tied.
+    client = case.tasks.client.with_options(
+        base_url=case.model.url, default_headers={"Connection": "close"}
+    )
+    case.enterContext(mock.patch.object(case.tasks, "client", client))
+    case.addCleanup(case.limits.unused.clear)
+    case.addCleanup(case.limits.answered.clear)

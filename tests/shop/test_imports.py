@@ -1,9 +1,11 @@
 """The import of contacts, from the upload to the manager's decision."""
 
+import time
 from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Permission
 from django.core import mail
+from django.core.cache import cache
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client, TestCase, override_settings, tag
 from django.urls import reverse
@@ -96,6 +98,18 @@ class ImportTests(Shop, TestCase):
         self.assertLess(find.call_count, 12)
         self.assertEqual(self.run_jobs(), "REVIEW")
         self.assertEqual(upload.contacts.filter(company="Acme").count(), 12)
+
+    @tag("exhaustive")
+    def test_429_is_a_failure_after_ten_minutes_without_a_success(self):
+        self.addCleanup(cache.clear)
+        cache.set("directory-429", time.time() - 601)
+        self.upload(EMAILS[:1])
+        with mock.patch.object(directory, "find_company", side_effect=directory.TooManyRequests(1)):
+            self.run_jobs()
+        self.assertIn("TooManyRequests", Job.objects.dead().get().last_error)
+        Job.objects.dead().retry()
+        self.assertEqual(self.run_jobs(), "REVIEW")
+        self.assertIsNone(cache.get("directory-429"))
 
     def test_directory_asks_to_come_back_later(self):
         self.directory.lookups = 24

@@ -15,9 +15,10 @@ class Answer(models.Model):
         return self.question
 
 
-# One row, with the time at which the tokens that were spent so far are paid off.
+# A row for each budget, with the time at which the tokens that were spent so far are paid off.
 class Budget(models.Model):
+    key = models.CharField(max_length=100, unique=True, default="all")
     free_at = models.DateTimeField(default=timezone.now)
 
     def __str__(self):
-        return f"free at {self.free_at}"
+        return f"{self.key} is free at {self.free_at}"

@@ -20,12 +20,16 @@ LABELS = {
 }
 
 
+def customer_of(request):
+    return request.user.pk or "guest"
+
+
 def create(request):
     form = QuestionForm(request.POST or None)
     if not form.is_valid():
         return render(request, "shop/answer_form.html", {"form": form})
     answer = form.save()
-    write_answer.using(subject=answer).enqueue(str(answer.pk))
+    write_answer.using(subject=answer).enqueue(str(answer.pk), customer_of(request))
     return redirect("answer", answer.pk)
 
 
@@ -58,5 +62,5 @@ def stop(request, pk):
 @require_POST
 def translate(request, pk):
     answer = get_object_or_404(Answer, pk=pk)
-    translate_answer.using(subject=answer).enqueue(str(answer.pk))
+    translate_answer.using(subject=answer).enqueue(str(answer.pk), customer_of(request))
     return redirect("answer", pk)

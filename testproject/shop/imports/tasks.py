@@ -1,7 +1,9 @@
 import csv
 import io
+import time
 from datetime import timedelta
 
+from django.core.cache import cache
 from django.core.mail import mail_managers
 
 from django_nobroker import Batch, Rate, Snooze, task
@@ -33,7 +35,11 @@ def enrich(contact_id):
     try:
         contact.company = directory.find_company(contact.email)
     except directory.TooManyRequests as error:
+        # The health check doesn't notice snoozes, so fail after ten minutes without a success.
+        if time.time() - cache.get_or_set("directory-429", time.time(), None) > 600:
+            raise
         raise Snooze(error.retry_after, pause="directory") from None
+    cache.delete("directory-429")
     contact.save(update_fields=["company"])
 
 
