@@ -8,7 +8,8 @@ from unittest import skipUnless
 
 from django.test import SimpleTestCase, TransactionTestCase, tag
 
-from django_nobroker import BackoffPolicy, Limit, Queue
+import django_nobroker
+from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.tasks import SUPPORTED
 from tests.support.demo import run_demo
@@ -38,7 +39,7 @@ class PreviousProjectTests(PreviousReleaseMixin, SimpleTestCase):
 
 
 PREVIOUS_SETTINGS = """
-from tests.settings import DATABASES, SECRET_KEY
+from tests.settings import DATABASES, SECRET_KEY, TASKS
 
 INSTALLED_APPS = ["django_nobroker"]
 """
@@ -56,18 +57,27 @@ Worker(queue, lambda job: None, max_jobs=2).run()
 queue.enqueue("run by this release")
 """
 PICKLING_PROGRAM = """
-import pickle
-
 import django
 
 django.setup()
-from django_nobroker import BackoffPolicy, Limit, Queue
+import django_nobroker
+from tests.releases import pickles
 
-queue = Queue("cached")
-job = queue.enqueue({"order": 7})
-with open("objects.pickle", "wb") as file:
-    pickle.dump([job, queue.stats(), Limit(2, key="erp"), BackoffPolicy()], file)
+assert "nobroker-previous-" in django_nobroker.__file__
+pickles.dump()
 """
+# The samples that are equal in each release.
+VALUES = (
+    "BackoffPolicy",
+    "CompactionResult",
+    "Limit",
+    "queue's options",
+    "Rate",
+    "Unique",
+    "WorkerStats",
+)
+# The first two belong to a running process, and no release could load the pickle of a Snooze.
+NEVER_PICKLED = {"TaskContext", "Worker", "Snooze"}
 
 
 @alone
@@ -81,15 +91,47 @@ class PreviousPackageTests(PreviousReleaseMixin, TransactionTestCase):
         return directory
 
     @tag("any-database")
-    def test_objects_that_a_release_has_pickled_load(self):
+    @skipUnless(SUPPORTED, "needs a tasks framework")
+    def test_objects_that_a_release_has_pickled_load_and_work(self):
+        # It defines a task.
+        from . import pickles
+
+        current = pickles.samples()
+        classes = {name for name in django_nobroker.__all__ if name[0].isupper()}
+        self.assertEqual(classes - current.keys(), NEVER_PICKLED, "Add a sample to pickles.py.")
         for release in WITH_PICKLES:
+            Job.objects.all().delete()
+            file = self.run_in_release(PICKLING_PROGRAM, release) / pickles.FILE
+            pickled = pickle.loads(file.read_bytes())
+            loaded = {}
+            for name, sample in current.items():
+                with self.subTest(release, name=name):
+                    loaded[name] = pickle.loads(pickled[name])
+                    self.assert_has_attributes_of(sample, loaded[name])
             with self.subTest(release):
-                Job.objects.all().delete()
-                file = self.run_in_release(PICKLING_PROGRAM, release) / "objects.pickle"
-                job, *others = pickle.loads(file.read_bytes())
-                self.assertEqual(job.payload, {"order": 7})
-                expected = [Queue("cached").stats(), Limit(2, key="erp"), BackoffPolicy()]
-                self.assertEqual(others, expected)
+                self.assert_pickles_work(loaded, current)
+
+    def assert_has_attributes_of(self, sample, loaded):
+        self.assertIs(type(loaded), type(sample))
+        missing = [name for name in getattr(sample, "__dict__", ()) if not hasattr(loaded, name)]
+        self.assertEqual(missing, [], "Loading skips __init__(). Give the class a default.")
+
+    def assert_pickles_work(self, loaded, current):
+        for name in VALUES:
+            self.assertEqual(loaded[name], current[name])
+        self.assertEqual(loaded["Retry"].delay, 5)
+        self.assertEqual(loaded["Job"].payload, {"order": 7})
+        self.assertEqual([*loaded["query set"].all()], [loaded["Job"]])
+        self.assertEqual(loaded["QueueStats"], Queue("cached").stats())
+        self.assertEqual(loaded["Batch"].progress(), loaded["batch's progress"])
+        self.assertEqual(loaded["Queue"].lease_one(), loaded["Job"])
+        self.assertEqual(loaded["Queue"].enqueue(None).max_attempts, 3)
+        Queue("leased").ack(loaded["leased job"])
+        self.assertEqual(Queue("leased").stats().done, 1)
+        if "task" in loaded:
+            loaded["task's result"].refresh()
+            job = Job.objects.get(pk=loaded["task with options"].enqueue(8).id)
+            self.assertEqual((job.queue, job.priority, job.max_attempts), ("billing", 5, 4))
 
     def test_previous_release_enqueues_and_runs_jobs_in_current_tables(self):
         queue = Queue("deploy")
