@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import sys
+from contextlib import closing
 from importlib.util import find_spec
 from unittest import mock, skipUnless
 
@@ -33,6 +35,25 @@ class CallersLoopTests(TransactionTestCase):
 
         Queue().enqueue(None)
         self.assertEqual(asyncio.run(cell()).succeeded, 1)
+
+    @mock.patch.dict(os.environ, DJANGO_ALLOW_ASYNC_UNSAFE="true")
+    def test_loop_keeps_running_after_run_due_in_a_callback(self):
+        def callback():
+            loop.stop()
+            run_due(handler=count_groups)
+            connections.close_all()
+            running.append(asyncio._get_running_loop())
+
+        # Without greenlets, every running loop is the caller's.
+        if "greenlet" not in sys.modules:
+            sys.modules["greenlet"] = mock.Mock()
+            self.addCleanup(sys.modules.pop, "greenlet")
+        running = []
+        Queue().enqueue(None)
+        with closing(asyncio.new_event_loop()) as loop:
+            loop.call_soon(callback)
+            loop.run_forever()
+        self.assertEqual(running, [loop])
 
     @skipUnless(find_spec("greenlet"), "needs greenlet")
     @mock.patch.dict(os.environ, DJANGO_ALLOW_ASYNC_UNSAFE="true")

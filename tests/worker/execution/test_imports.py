@@ -1,10 +1,11 @@
-"""A worker with threads imports modules that expect the main thread."""
+"""A worker with threads imports modules that expect the main thread, and commands the project."""
 
 import asyncio
+import signal
 import sys
 import tempfile
 import threading
-from importlib import invalidate_caches
+from importlib import import_module, invalidate_caches
 from pathlib import Path
 from types import ModuleType
 from unittest import mock, skipUnless
@@ -12,7 +13,9 @@ from unittest import mock, skipUnless
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue
-from django_nobroker.tasks import SUPPORTED
+from django_nobroker.signals import job_done
+from django_nobroker.tasks import SUPPORTED, find_or_none, loading_if_unknown
+from django_nobroker.worker.execution import handlers
 from tests.support.work import Quiet, eventually, fresh, run, work, worker
 
 TAGS = ["runtime"]
@@ -94,3 +97,46 @@ class ImportTests(Quiet, TransactionTestCase):
         watched.on_progress = lambda: beats.append(None)
         run(watched)
         self.assertEqual(fresh(job).state, "done")
+
+    def test_module_does_not_replace_the_workers_stop_handler(self):
+        def note_handler(**kwargs):
+            found.append(signal.getsignal(signal.SIGTERM))
+
+        found = []
+        job_done.connect(note_handler)
+        self.addCleanup(job_done.disconnect, note_handler)
+        self.on_import(lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
+        self.assert_job_runs(self.enqueue(), imports=[False, True], handle_signals=True)
+        [handler] = found
+        self.assertIsNot(handler, signal.SIG_IGN)
+
+    @mock.patch.object(handlers, "TRY_TASK_AGAIN", 0)
+    def test_later_tries_use_the_main_thread_only_if_the_error_asks_for_it(self):
+        broken = OSError("no key")
+        unsafe = ValueError("signal only works in main thread")
+        self.on_import(mock.Mock(side_effect=[broken, broken, broken, unsafe, None]))
+        for _ in range(3):
+            self.enqueue()
+        self.assertEqual(work(concurrency=2).succeeded, 1)
+        self.assertEqual(self.imports, [False, True, False, False, True])
+
+    def test_stop_during_a_failed_import_releases_the_job(self):
+        def stop():
+            stopping.stop()
+            self.need_main_thread()
+
+        self.on_import(stop)
+        job = self.enqueue()
+        stopping = worker(concurrency=2)
+        run(stopping)
+        job = fresh(job)
+        self.assertEqual((job.state, job.attempts, job.unknown_since), ("ready", 0, None))
+
+    def test_command_loads_the_project_for_a_missing_library_but_not_a_removed_module(self):
+        self.on_import(lambda: import_module("missing_library"))
+        load = mock.Mock()
+        with loading_if_unknown(load):
+            find_or_none("removed_app.tasks.announce")
+            load.assert_not_called()
+            find_or_none("chat.announce")
+            load.assert_called_once_with()

@@ -9,7 +9,7 @@ from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, Queue, Reject, Snooze
 from django_nobroker.signals import worker_stopped
-from django_nobroker.worker import shutdown
+from django_nobroker.worker import lifecycle, shutdown
 from django_nobroker.worker.claimed import LeaseState
 from django_nobroker.worker.execution import leftovers, timeouts
 from tests.support.rows import HOUR
@@ -193,8 +193,38 @@ class LastingTaskTests(Quiet, TransactionTestCase):
     def test_function_is_waited_for_again_once_its_task_has_ended(self):
         self.assertTrue(self.is_waited_for_after(self.leave_slow, self.end_slow))
 
+    def test_cancelled_task_does_not_count_as_ended(self):
+        async def cancel(job):
+            self.tasks[0].cancel()
+            await asyncio.wait(self.tasks)
+
+        self.assertFalse(self.is_waited_for_after(self.leave_endless, cancel))
+
+    def test_one_call_that_hangs_does_not_end_the_waits_for_good(self):
+        bodies = self.leave_endless, self.leave_slow, self.end_slow
+        self.assertTrue(self.is_waited_for_after(*bodies))
+
+    def test_skipped_task_counts_only_if_a_wait_would_have_seen_it_end(self):
+        async def leave_too_slow(job):
+            leftovers.FAILED_WAIT = 0
+            await self.leave_slow(job)
+
+        bodies = self.leave_endless, leave_too_slow, self.end_slow
+        self.assertFalse(self.is_waited_for_after(*bodies))
+
+    @mock.patch.object(leftovers, "LIMIT_MARGIN", HOUR)
+    def test_wait_that_the_time_limit_has_cut_short_does_not_count(self):
+        async def restore_margin(job):
+            leftovers.LIMIT_MARGIN = 0
+
+        self.assertTrue(self.is_waited_for_after(self.leave_endless, restore_margin))
+
 
 class ExitTests(TransactionTestCase):
+    def on_worker_stopped(self, receiver):
+        worker_stopped.connect(receiver, weak=False)
+        self.addCleanup(worker_stopped.disconnect, receiver)
+
     def leave_behind(self, function):
         async def handler(job):
             self.tasks.append(asyncio.create_task(function()))
@@ -233,12 +263,29 @@ class ExitTests(TransactionTestCase):
 
         is_closing = asyncio.Event()
         results = []
-        worker_stopped.connect(flush)
-        self.addCleanup(worker_stopped.disconnect, flush)
+        self.on_worker_stopped(flush)
         with self.assertNoLogs("django_nobroker", "WARNING"):
             loop = self.leave_behind(send_batches).get_loop()
         self.assertEqual(results, ["sent"])
         eventually(loop.is_closed)
+
+    def test_receiver_of_worker_stopped_can_close_the_loop(self):
+        self.on_worker_stopped(lambda **kwargs: self.tasks[0].get_loop().close())
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            self.leave_behind(lambda: asyncio.sleep(0))
+
+    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    @mock.patch.object(lifecycle, "FORCED_GRACE", 0.01)
+    def test_forced_exit_cancels_a_task_although_a_receiver_hangs(self):
+        def hang(worker, **kwargs):
+            worker.stop(at_once=True)
+            cancelled.append(eventually(self.tasks[0].cancelled))
+
+        cancelled = []
+        self.on_worker_stopped(hang)
+        with self.assertLogs("django_nobroker", "WARNING"):
+            self.leave_behind(keep_alive)
+        self.assertEqual(cancelled, [True])
 
     def test_exit_cancels_and_names_the_rest(self):
         with (
