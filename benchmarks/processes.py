@@ -121,6 +121,16 @@ def cpu_seconds_of(programs):
     return seconds
 
 
+def cpu_seconds_of_server(pid):
+    """Return the CPU time of a process and its children, including those that have ended."""
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    seconds = _cpu_seconds(Path(f"/proc/{pid}"))
+    for child in children:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            seconds += _cpu_seconds(Path(f"/proc/{child}"))
+    return seconds
+
+
 def _cpu_seconds(process):
     fields = (process / "stat").read_text().rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")

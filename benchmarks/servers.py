@@ -157,6 +157,15 @@ def version(kind):
     return f"{'MariaDB' if 'MariaDB' in full else 'MySQL'} {full.split('-')[0]}"
 
 
+def process_id(kind):
+    """Return the ID of the main process of a local PostgreSQL or Redis."""
+    if kind == REDIS:
+        return _redis().info("server")["process_id"]
+    with _connected(kind) as connection:
+        session = Path(f"/proc/{connection.info.backend_pid}/stat").read_text()
+    return int(session.rpartition(")")[2].split()[1])
+
+
 def ask(kind, query, name=None):
     """Return the one value that a query finds."""
     with _connected(kind, name) as connection, connection.cursor() as cursor:

@@ -1,1 +1,1 @@
-"""The API, the job and the workers of the benchmark in `slow_calls`."""
+"""The API, the site, the jobs and the workers of the benchmark in `slow_calls`."""

@@ -1,4 +1,7 @@
-"""The job, in its async and its sync form: read a row, call the API, and save the answer."""
+"""The jobs, each in its async and its sync form.
+
+`ask` reads a row, calls the API, and saves the answer. `update` sends one query.
+"""
 
 import os
 from functools import cache
@@ -6,11 +9,14 @@ from http.client import HTTPConnection
 
 from django.contrib.auth import get_user_model
 from django.db import connection
+from django.db.models.expressions import RawSQL
 
 from benchmarks import marks
 
+from . import cases
 from .api import PORT
 
+CASE = cases.CASES[os.environ[cases.VARIABLE]]
 _marks = marks.here()
 
 
@@ -30,6 +36,7 @@ async def ask(number):
     async with client().get(f"/{number}") as response:
         user.first_name = await response.text()
     await user.asave(update_fields=["first_name"])
+    _marks.stamp(1)
 
 
 def ask_on_thread(number):
@@ -43,3 +50,31 @@ def ask_on_thread(number):
     api.close()
     user.save(update_fields=["first_name"])
     connection.close()
+    _marks.stamp(1)
+
+
+async def update(number):
+    """Run one job on an event loop."""
+    _marks.stamp(0)
+    await get_user_model().objects.filter(username=number).aupdate(first_name=_name())
+    _marks.stamp(1)
+    _marks.count()
+
+
+def update_on_thread(number):
+    """Run one job on a thread, and return the connection to Django's pool."""
+    _marks.stamp(0)
+    get_user_model().objects.filter(username=number).update(first_name=_name())
+    connection.close()
+    _marks.stamp(1)
+    _marks.count()
+
+
+def _name():
+    if CASE.query_seconds:
+        return RawSQL("SELECT 'Ann' FROM pg_sleep(%s)", [CASE.query_seconds])
+    return "Ann"
+
+
+run = ask if CASE.calls_api else update
+run_on_thread = ask_on_thread if CASE.calls_api else update_on_thread

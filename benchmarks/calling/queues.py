@@ -57,7 +57,7 @@ class Procrastinate:
         parameters = servers.postgresql_parameters(os.environ["BENCHMARK_NAME"])
         connector = procrastinate.PsycopgConnector(kwargs=parameters)
         self.app = procrastinate.App(connector=connector)
-        self.task = self.app.task(name="ask")(jobs.ask)
+        self.task = self.app.task(name="ask")(jobs.run)
 
     def enqueue(self, count):
         asyncio.run(self._enqueue(count))
@@ -101,10 +101,11 @@ class PgQueuer:
 
             @queuer.entrypoint("ask")
             async def ask(job):
-                await jobs.ask(int(job.payload))
+                await jobs.run(int(job.payload))
 
             await queuer.run(
-                batch_size=max(1, slots // 10),
+                # At least its default of 10, but it refuses more than half of the slots.
+                batch_size=max(1, min(10, slots // 2), slots // 10),
                 max_concurrent_tasks=slots,
                 dequeue_timeout=timedelta(seconds=0.1),
             )
@@ -127,7 +128,7 @@ class Celery:
         from benchmarks.contestants.celery import app
 
         self.app = app
-        self.task = app.task(name="ask")(jobs.ask_on_thread)
+        self.task = app.task(name="ask")(jobs.run_on_thread)
 
     def enqueue(self, count):
         for number in range(count):
@@ -145,4 +146,7 @@ class Celery:
 if __name__ == "__main__":
     django.setup()
     name, *sizes = sys.argv[1:]
+    if jobs.CASE.calls_api and name != "Celery":
+        # Otherwise the first job would import it, and that would be timed.
+        import aiohttp  # noqa: F401
     globals()[name]().work(*map(int, sizes))

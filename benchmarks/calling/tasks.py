@@ -8,4 +8,4 @@ from . import jobs
 @task
 async def ask(number):
     """Run one job."""
-    await jobs.ask(number)
+    await jobs.run(number)
