@@ -21,8 +21,10 @@ Params = ParamSpec("Params")
 class ResumableMixin:
     """Each name may be used once per job. Misuse raises StepError, which is not retried."""
 
-    # Set by whoever runs the job.
-    checkpoints: Checkpoints | None = None
+    # Set by whoever runs the job. get_type_hints() couldn't resolve the annotation.
+    if TYPE_CHECKING:
+        checkpoints: Checkpoints | None
+    checkpoints = None
     # This attempt's messages and step results that hold secrets, as JSON objects of name and value.
     received_texts: tuple[str, ...] = ()
 

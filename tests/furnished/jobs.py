@@ -4,7 +4,6 @@ import asyncio
 import logging
 import os
 import time
-from contextlib import suppress
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group, Permission
@@ -13,16 +12,13 @@ from django.db import connections, transaction
 
 from django_nobroker import Job, Limit, Snooze, send, task
 from tests.concurrency import scene
+from tests.support.sessions import end_own_session
 
 from . import parts
 
 logger = logging.getLogger("shop")
 
 JOBS = []
-END_SESSION = {
-    "postgresql": "SELECT pg_terminate_backend(pg_backend_pid())",
-    "mysql": "KILL CONNECTION_ID()",
-}
 
 
 class PlannedFailure(Exception):
@@ -56,9 +52,7 @@ def begin_call(job, name):
     scene.mark("paid", f"{job.task} {job.pk} {name}")
     connection = connections[job._state.db]
     if os.environ["FURNISHED_EVENT"] == "cut" and connection.connection is not None:
-        # Through the driver, so that Django doesn't notice.
-        with suppress(connection.Database.Error):
-            connection.connection.cursor().execute(END_SESSION[connection.vendor])
+        end_own_session(connection)
 
 
 def pay(job, name):

@@ -69,6 +69,12 @@ class PoolTests(Quiet, TransactionTestCase):
             work(print, concurrency=3)
         self.assertIn('"max_size" option to 7', log.output[0])
 
+    def test_pool_needs_twice_the_shared_connections(self):
+        self.pool(min_size=1, max_size=3)
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            work(print, concurrency=5, shared_connections=3)
+        self.assertIn('"max_size" option to 6', log.output[0])
+
     def test_system_check_reports_the_required_pool_size(self):
         self.pool()
         [note] = unsilenced()
@@ -77,7 +83,7 @@ class PoolTests(Quiet, TransactionTestCase):
         self.assertIn("9 with --concurrency 4", note.msg)
 
 
-@tag("exhaustive", "locks")
+@tag("locks")
 class CrowdedTests(Quiet, TransactionTestCase):
     """The handler gets no connection."""
 

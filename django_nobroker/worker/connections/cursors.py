@@ -20,6 +20,10 @@ class OpenCursors:
         still_open = [older for older in self._references if _is_open(older())]
         self._references = [*still_open, reference]
 
+    def remove(self, cursor: Any) -> None:
+        """Forget a closed cursor. Those of some drivers don't show that they are closed."""
+        self._references = [older for older in self._references if older() is not cursor]
+
     def any_open(self) -> bool:
         """Return whether a cursor is neither closed nor dropped."""
         return any(_is_open(reference()) for reference in self._references)

@@ -26,7 +26,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any
 
@@ -159,12 +159,15 @@ class WorkerCheckpoints(Checkpoints):
             error = LOST_SESSION.format(job=self.job, alias=self.alias)
             with thread.borrowing_briefly(self.alias), thread.guarding_session(self.alias, error):
                 yield
-        elif self._claimed.scope is not None and connections[self.alias].connection is None:
-            # On a library's thread, nothing else would return the connection to Django's pool.
-            with closing(connections[self.alias]):
-                yield
-        else:
+            return
+        connection = connections[self.alias]
+        was_closed = connection.connection is None
+        try:
             yield
+        finally:
+            # On a library's thread, nothing else would return the connection to Django's pool.
+            if was_closed and connection.connection is not None and self._claimed.scope is not None:
+                connection.close()
 
     def before_call(self) -> None:
         self._raise_pending()

@@ -6,7 +6,7 @@ import os
 import threading
 import warnings
 from contextlib import contextmanager, suppress
-from unittest import mock, skipIf, skipUnless
+from unittest import mock, skipUnless
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
@@ -21,108 +21,23 @@ from django_nobroker.worker.connections import borrowing, registry, sharing
 from django_nobroker.worker.connections.shortage import shortage_of
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
-from tests.support.roles import forget_shortages
 from tests.support.shortage import HOUR
 from tests.support.statements import ask, execute
-from tests.support.work import Background, Quiet, eventually, fresh, states, work, worker
+from tests.support.work import eventually, states, work
+
+from .sharing import (
+    HAS_POOL,
+    IS_POSTGRESQL,
+    SESSION,
+    SET_TENANT,
+    TENANT,
+    SharingTestCase,
+    aask,
+    is_open,
+    needs_server,
+)
 
 TAGS = ["locks", "driver"]
-
-IS_POSTGRESQL = connection.vendor == "postgresql"
-HAS_POOL = IS_POSTGRESQL and connection.Database.__name__ == "psycopg"
-if IS_POSTGRESQL:
-    SESSION = "SELECT pg_backend_pid()"
-    SESSIONS = "SELECT pid FROM pg_stat_activity"
-    SET_TENANT = "SET app.tenant = 'acme'"
-    TENANT = "SELECT current_setting('app.tenant', true)"
-else:
-    SESSION = "SELECT CONNECTION_ID()"
-    SESSIONS = "SELECT id FROM information_schema.processlist"
-    SET_TENANT = "SET @tenant = 'acme'"
-    TENANT = "SELECT @tenant"
-
-aask = sync_to_async(ask)
-
-
-def is_open(session):
-    return (session,) in execute(SESSIONS)
-
-
-@skipIf(connection.vendor == "sqlite", "ignores the option")
-class SharingTestCase(Quiet, TransactionTestCase):
-    """Each job's payload names the method that runs it."""
-
-    def setUp(self):
-        super().setUp()
-        self.enterContext(forget_shortages())
-        self.enterContext(mock.patch.object(borrowing, "LONGEST_WAIT", HOUR))
-        self.queue = Queue()
-        self.seen = []
-        # Jobs set the first, and then wait for the second.
-        self.paused = threading.Event()
-        self.resume = threading.Event()
-
-    async def dispatch(self, job):
-        await getattr(self, job.payload)(job)
-
-    def dispatch_sync(self, job):
-        getattr(self, job.payload)(job)
-
-    @contextmanager
-    def working(self, handler=None, *, size=1, concurrency=4):
-        options = {"concurrency": concurrency, "shared_connections": size, "burst": False}
-        with Background(worker(handler or self.dispatch, **options)) as self.up:
-            try:
-                yield
-            finally:
-                self.resume.set()
-        self.assertIsNone(self.up.error)
-
-    @property
-    def pool(self):
-        return self.up.worker._latest_run.context.session_pools.pool_of("default")
-
-    def pause_sync(self):
-        self.paused.set()
-        self.assertTrue(self.resume.wait(DEADLINE))
-
-    async def pause(self):
-        self.paused.set()
-        while not self.resume.is_set():  # noqa: ASYNC110 - another thread sets it
-            await asyncio.sleep(0.005)
-
-    def start(self, name):
-        """Return a job that has reached its pause."""
-        job = self.queue.enqueue(name)
-        self.assertTrue(self.paused.wait(DEADLINE))
-        return job
-
-    def start_waiting(self, name="look", **options):
-        """Return a job that waits for a connection."""
-        before = len(self.pool._line)
-        job = self.queue.enqueue(name, **options)
-        eventually(lambda: len(self.pool._line) > before)
-        return job
-
-    def assert_succeed(self, *jobs):
-        eventually(lambda: all(fresh(job).state == "done" or fresh(job).last_error for job in jobs))
-        found = [(job.state, job.attempts, job.last_error or "") for job in map(fresh, jobs)]
-        self.assertEqual(found, [("done", 1, "")] * len(jobs))
-
-    async def look(self, job):
-        self.seen.append(await aask(SESSION))
-
-    def look_sync(self, job):
-        self.seen.append(ask(SESSION))
-
-    async def look_twice(self, job):
-        await self.look(job)
-        await self.pause()
-        await self.look(job)
-
-    async def set_tenant(self, job):
-        await sync_to_async(execute)(SET_TENANT)
-        await self.look_twice(job)
 
 
 class LimitTests(SharingTestCase):
@@ -214,6 +129,7 @@ class LimitTests(SharingTestCase):
             first, *others = self.seen
         self.assertEqual(len(set(others) - {first}), 1)
 
+    @needs_server
     def test_session_with_other_parameters_is_closed_and_not_used(self):
         def look(job):
             options = connection.settings_dict["OPTIONS"] | {"connect_timeout": job.payload}
@@ -276,6 +192,7 @@ class KeepingTests(SharingTestCase):
         self.assertIn(reason, line)
         return self.seen[0], self.seen[-1]
 
+    @needs_server
     def test_step_keeps_its_connection(self):
         async def step(job):
             await job.astep("call", self.look_twice, job)
@@ -283,6 +200,7 @@ class KeepingTests(SharingTestCase):
         self.step = step
         self.assertEqual(*self.check_kept("step", "in a step or another transaction"))
 
+    @needs_server
     def test_transaction_that_spans_calls_keeps_its_connection(self):
         async def write(job):
             block = transaction.atomic()
@@ -295,6 +213,7 @@ class KeepingTests(SharingTestCase):
         self.assertEqual(*self.check_kept("write", "transaction"))
         self.assertFalse(Group.objects.exists())
 
+    @needs_server
     def test_open_cursor_keeps_its_connection(self):
         Group.objects.bulk_create(Group(name=name) for name in "abc")
 
@@ -322,6 +241,15 @@ class KeepingTests(SharingTestCase):
 
         self.call = call
         self.assertNotEqual(*self.check_kept("call", "the session was changed"))
+
+    @skipUnless(IS_POSTGRESQL, "has a search path")
+    def test_search_path_counts_as_a_change(self):
+        async def set_path(job):
+            await sync_to_async(execute)("SET search_path TO acme, public")
+            await self.look_twice(job)
+
+        self.set_path = set_path
+        self.assertNotEqual(*self.check_kept("set_path", "the session was changed"))
 
     def test_dropped_cursor_keeps_nothing(self):
         async def sloppy(job):
@@ -434,6 +362,21 @@ class ReceiverTests(SharingTestCase):
             self.assert_succeed(self.queue.enqueue("once"))
         self.assertEqual(self.seen, ["acme", "acme", None])
 
+    def test_wrapper_that_a_receiver_adds_each_time_is_kept_once(self):
+        def add_wrapper():
+            connection.execute_wrappers.append(lambda execute, *args: count(execute, *args))
+
+        def count(execute, *args):
+            calls.append(args[0])
+            return execute(*args)
+
+        calls = []
+        self.receive(add_wrapper)
+        self.resume.set()
+        with self.working():
+            self.assert_succeed(self.queue.enqueue("look_twice"))
+        self.assertEqual(calls.count(SESSION), 2)
+
     def test_failing_receiver_frees_the_place(self):
         statements = [SESSION, "SELECT * FROM missing"]
         self.receive(lambda: execute(statements.pop()))
@@ -463,7 +406,7 @@ class WaitingTests(SharingTestCase):
             await sync_to_async(lambda: (ask(SESSION), self.seen.append(job.pk)))()
 
         self.note = note
-        with self.working():
+        with mock.patch.object(sharing.SessionPool, "is_crowded", False), self.working():
             self.start("set_tenant")
             jobs = [self.start_waiting("note") for _ in range(3)]
             self.resume.set()
@@ -515,6 +458,7 @@ class WaitingTests(SharingTestCase):
         eventually(lambda: set(threading.enumerate()) <= before)
         self.assertEqual(states(job), ["ready"])
 
+    @needs_server
     def test_stalled_line_gets_one_more_connection_until_the_holder_ends(self):
         with self.assertLogs("django_nobroker", "WARNING") as logs, self.working():
             holder, job = self.start("set_tenant"), self.start_waiting()
@@ -528,6 +472,7 @@ class WaitingTests(SharingTestCase):
             eventually(lambda: any("One more is opened" in line for line in logs.output))
 
 
+@needs_server
 class IdleTests(SharingTestCase):
     @contextmanager
     def idle(self):
@@ -581,6 +526,23 @@ class PoolTests(SharingTestCase):
             self.assert_succeed(*jobs)
             self.assertEqual(self.pool._idle, [])
         self.assertEqual(len(set(self.seen)), 1)
+
+    def test_extra_place_is_not_beyond_the_pool(self):
+        def use_both(job):
+            connections["other"].ensure_connection()
+            ask(SESSION)
+
+        async def both(job):
+            await sync_to_async(use_both)(job)
+
+        async def hold(job):
+            await sync_to_async(lambda: (ask(SESSION), self.pause_sync()))()
+
+        self.both, self.hold = both, hold
+        with added_database(type(self), OPTIONS={}), self.working():
+            jobs = self.start("hold"), self.start_waiting("both")
+            self.resume.set()
+            self.assert_succeed(*jobs)
 
     def test_pool_does_not_get_a_changed_session(self):
         self.resume.set()

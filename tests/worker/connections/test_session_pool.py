@@ -1,0 +1,122 @@
+"""Who gets a place in a `SessionPool`, without a database."""
+
+import threading
+from unittest import mock
+
+from django.test import SimpleTestCase
+
+from django_nobroker.worker.connections import sharing
+from django_nobroker.worker.connections.sharing import IdleSession, SessionPool, place_limit
+from tests.support.shortage import HOUR
+
+
+class Borrower:
+    has_place = False
+    job = None
+    asked_at = float("inf")
+
+    def __init__(self, limit, *, is_urgent):
+        self.limit = limit
+        self.wakeup = threading.Event()
+        self.is_urgent = lambda: is_urgent
+        self.max_wait = lambda: HOUR
+
+
+class PoolTests(SimpleTestCase):
+    def setUp(self):
+        self.wake_claimer = mock.Mock()
+        self.pool = SessionPool("default", 2, self.wake_claimer)
+        self.holders = [self.ask(), self.ask()]
+
+    def ask(self, limit=2, **options):
+        borrower = Borrower(limit, is_urgent=limit > 2)
+        self.assertEqual(self.pool.request(borrower, **options), borrower.has_place)
+        return borrower
+
+    def assert_places(self, borrowers, expected):
+        self.assertEqual([borrower.has_place for borrower in borrowers], expected)
+
+    def test_place_goes_to_the_first_in_line(self):
+        line = [self.ask(), self.ask()]
+        self.assert_places([*self.holders, *line], [True, True, False, False])
+        self.pool.leave(self.holders[0])
+        self.assert_places([*self.holders, *line], [False, True, True, False])
+        self.assertTrue(line[0].wakeup.is_set())
+
+    def test_borrower_that_gives_up_gets_no_place(self):
+        line = [self.ask(), self.ask()]
+        self.pool.leave(line[0])
+        self.assert_places(line, [False, False])
+        self.pool.leave(self.holders[0])
+        self.assert_places(line, [False, True])
+
+    def test_higher_limit_passes_the_line(self):
+        self.assert_places([self.ask(), self.ask(3), self.ask(3)], [False, True, False])
+
+    def test_extra_place_does_not_go_to_an_ordinary_borrower(self):
+        extra, ordinary = self.ask(3), self.ask()
+        self.pool.leave(extra)
+        self.assertFalse(ordinary.has_place)
+
+    def test_highest_place_goes_past_urgent_borrowers_with_lower_limits(self):
+        self.ask(3)
+        highest = self.ask(4)
+        line = [self.ask(), self.ask(4), self.ask(3)]
+        self.pool.leave(highest)
+        self.assert_places(line, [False, True, False])
+
+    def test_only_newcomers_crowd_the_line(self):
+        for is_newcomer in (False, False, False, True, True):
+            self.ask(is_newcomer=is_newcomer)
+        self.assertFalse(self.pool.is_crowded)
+        self.ask(is_newcomer=True)
+        self.assertTrue(self.pool.is_crowded)
+
+    def test_claimer_is_woken_when_the_crowd_has_gone(self):
+        line = [self.ask(is_newcomer=True) for _ in range(4)]
+        self.pool.leave(self.holders[0])
+        self.wake_claimer.assert_not_called()
+        self.pool.leave(line[-1])
+        self.wake_claimer.assert_called_once()
+        self.assertFalse(self.pool.is_crowded)
+
+    def test_stall_admits_one_and_lets_jobs_start_until_the_line_moves(self):
+        line = [self.ask(is_newcomer=True) for _ in range(6)]
+        line[0].max_wait = lambda: 0.0
+        self.pool.check()
+        self.pool.check()
+        self.assert_places(line[:2], [True, False])
+        self.assertFalse(self.pool.is_crowded)
+        self.wake_claimer.assert_called_once()
+        self.pool.leave(line[0])
+        self.assertTrue(self.pool.is_crowded)
+
+    def test_extra_places_do_not_hide_a_stall(self):
+        waiting = self.ask()
+        with mock.patch.object(sharing, "monotonic", return_value=sharing.monotonic() + 2 * HOUR):
+            self.pool.leave(self.ask(4))
+            self.pool.check()
+        self.assertTrue(waiting.has_place)
+
+    def test_idle_session_serves_only_the_same_parameters(self):
+        sessions = [IdleSession(mock.Mock(), {"user": user}, 0.0) for user in "ab"]
+        for holder, idle in zip(self.holders, sessions, strict=True):
+            self.pool.leave(holder, idle)
+        self.assertIs(self.pool.take_idle({"user": "a"}), sessions[0])
+        self.assertIsNone(self.pool.take_idle({"user": "a"}))
+        self.assertEqual([idle.session.driver.close.called for idle in sessions], [False, True])
+
+
+class LimitTests(SimpleTestCase):
+    def limits(self, size, databases):
+        with mock.patch.object(sharing, "connections", mock.Mock(settings=range(databases))):
+            limits = [place_limit(size, other_sessions=held) for held in range(max(2, databases))]
+            return [*limits, place_limit(size, is_for_log=True)]
+
+    def test_limit_rises_with_what_a_thread_holds(self):
+        self.assertEqual(self.limits(10, databases=1), [10, 19, 20])
+        self.assertEqual(self.limits(10, databases=2), [10, 19, 20])
+        self.assertEqual(self.limits(10, databases=3), [10, 18, 19, 20])
+
+    def test_small_pool_has_a_place_for_each_database(self):
+        self.assertEqual(self.limits(1, databases=3), [1, 2, 3, 4])
