@@ -13,7 +13,8 @@ from types import TracebackType
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import BooleanField, Exists, OuterRef, QuerySet
+from django.db.models.expressions import RawSQL
 
 from .. import sql
 from ..clock import Now
@@ -60,7 +61,9 @@ def name_signal(jobs: JobQuerySet, number: Signals) -> None:
 
 def requested(alias: str, jobs: Sequence[Job]) -> dict[tuple[int, int], Request]:
     """Return the requests for these jobs, by the id and fence of their leases."""
-    rows = _requests(alias).filter(job__in=[job.id for job in jobs])
+    # For hundreds of jobs, job__in takes longer to build than the query takes to run.
+    condition, params = sql.dialect(connections[alias]).one_of("job_id", [job.id for job in jobs])
+    rows = _requests(alias).filter(RawSQL(condition, params, output_field=BooleanField()))
     return {
         (pk, fence): Request(Signals.__members__.get(str(message).rpartition(" ")[2]), at)
         for pk, fence, message, at in rows.values_list("job_id", "fence", "message", "ended_at")
