@@ -9,7 +9,7 @@ from django.db import connection
 from django.db.migrations.loader import MigrationLoader
 from django.test import TestCase
 
-from django_nobroker import Job, Limit, Queue, schedule, tasks
+from django_nobroker import Batch, Job, Limit, Queue, schedule, tasks
 from django_nobroker.models import Schedule
 from django_nobroker.reports.health import readiness
 from django_nobroker.tasks import SUPPORTED
@@ -68,13 +68,16 @@ class CheckTests(TestCase):
             "2 unfinished job(s) have a subject that starts with 'clinic.appointment:'", text
         )
 
+        with Batch(subject="clinic.appointment:1") as batch:
+            Queue().enqueue(1, batch=batch)
         recipe = {}
         block = page("docs/how-to/jobs-of-a-model.md").of("python")[-1]
         exec(block.text.replace("clinic.booking", "auth.group"), recipe)
-        state = MigrationLoader(None).project_state(("nobroker", "0001_initial"))
+        state = MigrationLoader(None).project_state(("nobroker", "0013_batches"))
         recipe["rename_subjects"](state.apps, mock.Mock(connection=connection))
         self.assertNotIn("Warning", said()[0])
         self.assertEqual(Job.objects.filter(subject=Group(pk=1)).count(), 1)
+        self.assertEqual([found.id for found in Batch.about(Group(pk=1))], [batch.id])
 
     def test_missing_tasks_fail_the_check(self):
         for _ in range(3):
