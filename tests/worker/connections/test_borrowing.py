@@ -1,15 +1,17 @@
 """A job doesn't wait for a shared connection while the holders may be waiting for it."""
 
+import asyncio
 import logging
 import threading
 from contextlib import nullcontext
 from unittest import mock
 
+from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from django_nobroker.worker.claiming.claimer import Claimer
-from django_nobroker.worker.connections import registry
+from django_nobroker.worker.connections import borrowing, registry
 from tests.support.aliases import added_database
 from tests.support.statements import ask, execute
 from tests.support.work import eventually, states
@@ -61,6 +63,14 @@ class ExtraPlaceTests(SyncJobsTestCase):
             self.start("hold")
             self.assert_succeed(self.queue.enqueue("use_both"))
 
+    def test_thread_of_a_job_that_holds_a_connection_does_not_wait(self):
+        async def handler(job):
+            await sync_to_async(execute)(SET_TENANT)
+            await asyncio.to_thread(self.look_sync, job)
+
+        with SharingTestCase.working(self, handler):
+            self.assert_succeed(self.queue.enqueue(0))
+
     def test_log_handler_does_not_wait_and_leaves_its_place(self):
         self.check_log_leaves_its_place()
 
@@ -86,6 +96,28 @@ class ExtraPlaceTests(SyncJobsTestCase):
         with self.working():
             self.assert_succeed(self.queue.enqueue("look_and_log"))
         self.assertIsNotNone(self.seen[1])
+
+    def test_job_keeps_a_session_that_a_log_handler_has_left_it(self):
+        def log_and_look(job):
+            # The handler doesn't close this cursor.
+            with mock.patch.object(self.handler, "emit", lambda record: connection.cursor()):
+                self.log(job)
+            self.look_sync(job)
+            self.log(job)
+
+        self.log_and_look = log_and_look
+        with self.working():
+            self.assert_succeed(self.queue.enqueue("log_and_look"))
+        self.assertIsNotNone(self.seen[-1])
+
+
+class DeadSessionTests(SyncJobsTestCase):
+    def test_idle_session_is_not_used_after_the_workers_own_connection_broke(self):
+        with self.working():
+            self.assert_succeed(self.queue.enqueue("look_sync"))
+            with mock.patch.object(borrowing, "last_break", return_value=float("inf")):
+                self.assert_succeed(self.queue.enqueue("look_sync"))
+        self.assertNotEqual(*self.seen)
 
 
 class CrowdTests(SyncJobsTestCase):

@@ -98,6 +98,12 @@ class PoolTests(SimpleTestCase):
             self.pool.check()
         self.assertTrue(waiting.has_place)
 
+    def test_session_that_is_returned_after_the_stop_is_closed(self):
+        idle = IdleSession(mock.Mock(), {}, 0.0)
+        self.pool.close()
+        self.pool.leave(self.holders[0], idle)
+        idle.session.driver.close.assert_called_once()
+
     def test_idle_session_serves_only_the_same_parameters(self):
         sessions = [IdleSession(mock.Mock(), {"user": user}, 0.0) for user in "ab"]
         for holder, idle in zip(self.holders, sessions, strict=True):
