@@ -247,6 +247,9 @@ class SessionPools:
 
     def pool_of(self, alias: str) -> SessionPool:
         """Return the pool of a database."""
+        if (pool := self._by_alias.get(alias)) is not None:
+            return pool
+        # Another thread may be creating one too.
         return self._by_alias.setdefault(alias, SessionPool(alias, self._size, self._wake_claimer))
 
     @property
