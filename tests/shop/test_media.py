@@ -12,7 +12,7 @@ from unittest import mock, skipUnless
 
 from django.core.management import call_command
 from django.db import transaction
-from django.test import SimpleTestCase, TransactionTestCase, tag
+from django.test import SimpleTestCase, TransactionTestCase, override_settings, tag
 from django.utils import timezone
 
 from django_nobroker import Job, Queue
@@ -25,6 +25,11 @@ from tests.docs.play import QUOTED
 from tests.shop.media import BAD, embed_and_die, stand_in
 from tests.support.processes import ROOT
 from tests.support.work import Quiet
+
+
+class ReplicaRouter:
+    def db_for_read(self, model, **hints):
+        return "replica" if model is Passage else None
 
 
 class Embedding(Quiet):
@@ -74,6 +79,12 @@ class EmbeddingTests(Embedding, TransactionTestCase):
         vectors = dict(Passage.objects.values_list("text", "vector"))
         self.assertEqual(vectors, {"first": [5], "cancelled": [], "last": [4]})
         self.assertEqual(self.job_states(), {"done": 3, "cancelled": 1})
+
+    def test_items_are_not_read_from_a_replica(self):
+        self.add(["abc"])
+        with override_settings(DATABASE_ROUTERS=[ReplicaRouter()]):
+            self.embed_pending()
+        self.assertEqual(Passage.objects.get().vector, [3])
 
     def test_stopping_worker_leases_no_more_items(self):
         self.add(["abc"])

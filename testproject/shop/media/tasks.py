@@ -33,7 +33,8 @@ def add_passage(text):
 
 
 def embed(model, queue, jobs):
-    passages = list(Passage.objects.filter(pk__in=[job.payload for job in jobs]))
+    ids = [job.payload for job in jobs]
+    passages = list(Passage.objects.using(queue.alias).filter(pk__in=ids))
     vectors = model.encode([passage.text for passage in passages])
     for passage, vector in zip(passages, vectors, strict=True):
         passage.vector = vector.tolist()
