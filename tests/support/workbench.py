@@ -121,7 +121,6 @@ def runner_context(test, concurrency):
     """Return what a runner needs: the test's own `claimed_jobs` and `crashes`."""
     return SimpleNamespace(
         session_pools=None,
-        is_stopping=False,
         options=WorkerOptions.checked(concurrency=concurrency),
         claimed_jobs=test.claimed_jobs,
         crash=test.crashes.append,

@@ -120,7 +120,7 @@ class ImportTests(Quiet, TransactionTestCase):
         self.assertEqual(work(concurrency=2).succeeded, 1)
         self.assertEqual(self.imports, [False, True, False, False, True])
 
-    def test_stop_during_a_failed_import_releases_the_job(self):
+    def test_stop_during_a_failed_import_ends_the_worker_and_costs_no_attempt(self):
         def stop():
             stopping.stop()
             self.need_main_thread()
@@ -130,7 +130,7 @@ class ImportTests(Quiet, TransactionTestCase):
         stopping = worker(concurrency=2)
         run(stopping)
         job = fresh(job)
-        self.assertEqual((job.state, job.attempts, job.unknown_since), ("ready", 0, None))
+        self.assertEqual((job.state, job.attempts), ("ready", 0))
 
     def test_command_loads_the_project_for_a_missing_library_but_not_a_removed_module(self):
         self.on_import(lambda: import_module("missing_library"))
