@@ -39,12 +39,16 @@ class Imports:
     ) -> Iterator[None]:
         """Within the block, this thread watches the worker, and `wake` makes it call `retry`."""
         self._is_for_threads = True
-        self._wake_main_thread = wake if is_main_thread() else None
         self._is_stopping = is_stopping
+        if is_main_thread():
+            self._wake_main_thread = wake
+            # The claimer borrows this thread's loop, so that all modules get the same one.
+            ScriptLoop()
         try:
             yield
         finally:
             self._is_for_threads = False
+            self._wake_main_thread = None
             self._request = None
 
     def load(self, look_up: Callable[[], T], *, is_first_try: bool) -> T:
@@ -83,7 +87,7 @@ class Imports:
             return
         look_up, result = self._request
         self._request = None
-        ScriptLoop()
+        ScriptLoop.restore(None)
         try:
             result.set_result(look_up())
         except (Exception, SystemExit) as error:

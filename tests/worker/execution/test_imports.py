@@ -76,8 +76,14 @@ class ImportTests(Quiet, TransactionTestCase):
         self.assert_job_runs(self.enqueue(), imports=[False])
 
     def test_module_that_fails_is_imported_again_on_the_main_thread(self):
-        self.on_import(self.need_main_thread)
+        def set_up_client():
+            loops.add(asyncio.get_event_loop())
+            self.need_main_thread()
+
+        loops = set()
+        self.on_import(set_up_client)
         self.assert_job_runs(self.enqueue(), imports=[False, True])
+        self.assertEqual(len(loops), 1)
 
     @override_settings(NOBROKER={"HANDLER": "chat.handle"})
     def test_module_of_a_handler_is_too(self):
