@@ -10,11 +10,12 @@ from unittest import mock, skipUnless
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connections
-from django.test import TransactionTestCase
+from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue
 from django_nobroker.testing import run_due
 from django_nobroker.worker.connections import unmanaged
+from tests.support.greenlets import SuspendedLoop
 
 TAGS = ["runtime"]
 
@@ -55,30 +56,6 @@ class CallersLoopTests(TransactionTestCase):
             loop.run_forever()
         self.assertEqual(running, [loop])
 
-    @skipUnless(find_spec("greenlet"), "needs greenlet")
-    @mock.patch.dict(os.environ, DJANGO_ALLOW_ASYNC_UNSAFE="true")
-    def test_async_jobs_run_beside_a_loop_in_a_suspended_greenlet(self):
-        from greenlet import getcurrent, greenlet
-
-        async def handler(job):
-            pass
-
-        def ask_loop():
-            # This is how the sync API of Playwright waits.
-            own = getcurrent()
-            loop.call_soon(lambda: own.switch(asyncio._get_running_loop()))
-            return dispatcher.switch()
-
-        loop = asyncio.new_event_loop()
-        self.addCleanup(loop.close)
-        dispatcher = greenlet(loop.run_forever)
-        self.addCleanup(dispatcher.switch)
-        self.addCleanup(loop.stop)
-        ask_loop()
-        Queue().enqueue_many([1, 2])
-        self.assertEqual(run_due(handler=handler).succeeded, 2)
-        self.assertIs(ask_loop(), loop)
-
     def test_async_test_gets_no_warning_about_asyncio_run(self):
         def run_on_watched_connection():
             # As after an earlier test has run a worker.
@@ -94,3 +71,26 @@ class CallersLoopTests(TransactionTestCase):
         with self.assertNoLogs("django_nobroker", "WARNING"):
             stats = asyncio.run(sync_to_async(run_on_watched_connection)())
         self.assertEqual(stats.succeeded, 1)
+
+
+@skipUnless(find_spec("greenlet"), "needs greenlet")
+class BrowserTestTests(TransactionTestCase):
+    def test_jobs_run_in_the_tests_transaction_and_can_use_the_browser(self):
+        def count(job):
+            browser.call()
+            counts.append(Group.objects.count())
+
+        async def acount(job):
+            counts.append(await Group.objects.acount())
+
+        counts = []
+        self.enterContext(mock.patch.dict(os.environ, DJANGO_ALLOW_ASYNC_UNSAFE="true"))
+        browser = self.enterContext(closing(SuspendedLoop()))
+        self.enterContext(closing(connections["default"]))
+        atomics = TestCase._enter_atomics()
+        self.addCleanup(TestCase._rollback_atomics, atomics)
+        Group.objects.create(name="uncommitted")
+        for handler in (acount, count):
+            Queue().enqueue_many([1, 2])
+            run_due(handler=handler)
+        self.assertEqual([*counts, Group.objects.count()], [1] * 5)

@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
+from ... import compat
 from ...exceptions import NotATask
 from ..project import main_thread_advice
 from ..runtime.process import is_main_thread
@@ -53,6 +55,7 @@ class Imports:
 
     def load(self, look_up: Callable[[], T], *, is_first_try: bool) -> T:
         """Return the result of a function that imports, or raise its error on this thread."""
+        look_up = partial(_forgetting_loop, look_up)
         if not self._is_for_threads:
             return look_up()
         ScriptLoop.restore(None)
@@ -92,3 +95,12 @@ class Imports:
             result.set_result(look_up())
         except (Exception, SystemExit) as error:
             result.set_exception(error)
+
+
+def _forgetting_loop(look_up: Callable[[], T]) -> T:
+    """Import. A module that starts Playwright would otherwise bar this thread from the ORM."""
+    try:
+        return look_up()
+    finally:
+        if not compat.is_inside_loop():
+            compat.forget_running_loop()

@@ -6,6 +6,7 @@ import sys
 import tempfile
 import threading
 from importlib import import_module, invalidate_caches
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from unittest import mock, skipUnless
@@ -16,20 +17,22 @@ from django_nobroker import Job, Queue
 from django_nobroker.signals import job_done
 from django_nobroker.tasks import SUPPORTED, find_or_none, loading_if_unknown
 from django_nobroker.worker.execution import handlers
+from tests.support.greenlets import SuspendedLoop
 from tests.support.work import Quiet, eventually, fresh, run, work, worker
 
 TAGS = ["runtime"]
 
 MODULE = """
 import import_hook
-from django_nobroker import task
+from django_nobroker import Job, task
 
 import_hook.call()
 
 def handle(job): ...
 
 @task
-def announce(): ...
+def announce():
+    Job.objects.count()
 """
 
 
@@ -89,6 +92,13 @@ class ImportTests(Quiet, TransactionTestCase):
     def test_module_of_a_handler_is_too(self):
         self.on_import(self.need_main_thread)
         self.assert_job_runs(Queue().enqueue({}), imports=[False, True])
+
+    @skipUnless(find_spec("greenlet"), "needs greenlet")
+    def test_module_may_start_a_browser(self):
+        self.on_import(lambda: self.addCleanup(SuspendedLoop().close))
+        job = self.enqueue()
+        work()
+        self.assertEqual(fresh(job).state, "done")
 
     def test_worker_is_watched_during_the_import(self):
         def load_model():
