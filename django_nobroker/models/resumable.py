@@ -21,7 +21,8 @@ Params = ParamSpec("Params")
 class ResumableMixin:
     """Each name may be used once per job. Misuse raises StepError, which is not retried."""
 
-    # Set by whoever runs the job. get_type_hints() couldn't resolve the annotation.
+    # Set by whoever runs the job. The annotation is hidden from get_type_hints(), which would fail
+    # because models can't import `steps`.
     if TYPE_CHECKING:
         checkpoints: Checkpoints | None
     checkpoints = None

@@ -17,7 +17,7 @@ class AttemptThread(Protocol):
     """One thread, while it works for an attempt."""
 
     clock: WaitClock
-    # Those of the thread that runs the attempt, which may be another.
+    # The connections of the thread that runs the attempt. This one may be an executor's instead.
     runner_connections: ThreadConnections
 
     def raise_pending(self) -> None:

@@ -60,9 +60,9 @@ PING_AFTER = 1.0
 class ThreadConnections:
     """Makes sure that each job on the calling thread starts with clean, working connections.
 
-    Call its methods on that thread, unless they say otherwise. `was_told_to_stop` is about the
-    worker. `runs_jobs` is true for the threads of a `Runner`. With `session_pools`, the connections
-    borrow their sessions.
+    Call its methods on that thread, unless they say otherwise. `was_told_to_stop` returns whether
+    the worker was told to stop. `runs_jobs` is true for the threads of a `Runner`. With
+    `session_pools`, the connections borrow their sessions.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class ThreadConnections:
         self.wakeup = threading.Event()
         # True while middleware runs before the handler.
         self.is_in_middleware = False
-        # The databases that the job may no longer use, and the message of the error that it gets.
+        # The error for each database that the job may no longer use. See `guarding_session`.
         self.lost_sessions: dict[str, str] = {}
         self._session_pools: SessionPools | None = None
         self._borrowers: dict[str, Borrower] = {}

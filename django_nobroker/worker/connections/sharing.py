@@ -40,11 +40,11 @@ EXPLAIN_AFTER = 1.0
 
 
 def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False) -> int:
-    """Return how many places there are for a thread: N, and usually up to 2N.
+    """Return the number of taken places at which a thread must wait.
 
-    The limit rises with each session that the thread holds, and is highest in a log handler. So
-    whoever has taken the last place of a limit holds more than those that wait for it, and can
-    go on.
+    The limit rises with each session that the thread holds, and is highest in a log handler. So the
+    thread that holds the most always finds a place, which prevents a deadlock. With a size of 10
+    and two databases, the limits are 10, 19 with another session, and 20 in a log handler.
     """
     databases = max(2, len(connections.settings))
     highest = size + max(size, databases)
@@ -83,8 +83,9 @@ class SessionPool:
         self._line: deque[Borrower] = deque()
         # Those in line whose jobs haven't had a place yet.
         self._newcomers: set[Borrower] = set()
-        # When the line formed or last moved, and whether it only moved because it had stalled.
+        # When the line formed or last moved.
         self._moved_at = 0.0
+        # Whether its last move was an extra place that `check` granted after a timeout.
         self._is_stalled = False
         self._idle: list[IdleSession] = []
         self._explained: set[tuple[str, str]] = set()
@@ -96,9 +97,10 @@ class SessionPool:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether no more jobs should start, because a job that has started delays a deploy.
+        """Whether more than N jobs wait for their first place. The worker then starts no others.
 
-        It is false after a stall, because the holders may be waiting for a job that hasn't started.
+        A deploy can release only jobs that haven't started. This is false after a stall, because
+        the holders may be waiting for such a job.
         """
         return len(self._newcomers) > self.size and not self._is_stalled
 

@@ -9,8 +9,8 @@ A suspended job runs again from its first line, and uses no attempt. When that h
     the worker is stopping                 after a step, a chunk or a    committed
                                            message, but not inside a
                                            remembered call
-    the same, if it was told to stop or    before a remembered call      before_call
-    this run has saved a call
+    the worker was told to stop, or is at  before a remembered call      before_call
+    a limit and this run has saved a call
     a rate-limited loop gives way          after a chunk                 committed
     the lease is lost, or the attempt was  before each transaction,      _suspend_if_over
     interrupted or is suspended already    save and remembered call
