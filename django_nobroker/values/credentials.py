@@ -96,7 +96,8 @@ def precedes_secret(item: object, keys: Sequence[str]) -> bool:
 def in_value(text: str, keys: Sequence[str], *, for_naming: bool = False) -> list[Span]:
     """Return where a string of a payload or result has secrets, in order.
 
-    `for_naming` finds only those on which the stored names of keys depend, which never change.
+    `for_naming` leaves out the tokens of reset links. A gate's stored name hashes the secrets in
+    its key, so recognizing more of them there would rename existing keys.
     """
     tokens = [] if for_naming else _reset_tokens(text)
     if not any(mark in text for mark in ("=", ":", "%", "-----")) and "bearer " not in text.lower():

@@ -83,8 +83,8 @@ def secrets_in(
 ) -> list[Any]:
     """Return the secrets of a JSON value, in the order in which `mask` numbers them.
 
-    `for_naming` returns those on which the stored names of keys depend. They include counts such
-    as max_tokens=500, and leave out the tokens of reset links.
+    With `for_naming`, return those that the stored name of a gate hashes, which must never change.
+    They include counts such as max_tokens=500, and leave out the tokens of reset links.
     """
     found: list[Any] = []
     _replaced(value, keys, found.append, positions, for_naming=for_naming)

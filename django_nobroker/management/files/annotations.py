@@ -30,7 +30,7 @@ FORMATS = {
     timedelta: "HH:MM:SS",
 }
 # The types that have no value such as "NA" or "NULL".
-NEVER_WORDS = {bool, int, float, Decimal, UUID, *FORMATS}
+NON_TEXT_TYPES = {bool, int, float, Decimal, UUID, *FORMATS}
 
 
 def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
@@ -47,12 +47,12 @@ def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
             continue
         is_optional = NoneType in kinds or parameter.default is None
         others = kinds - {NoneType}
-        has_missing_words = is_optional and others <= NEVER_WORDS
+        reads_na_as_none = is_optional and others <= NON_TEXT_TYPES
         kind = others.pop() if len(others) == 1 else None
         if kind is Decimal and not is_typed:
             # The task would get the text, and can do more with a number.
             kind = None
-        wanted[name] = Wanted(kind, is_optional, has_missing_words)
+        wanted[name] = Wanted(kind, is_optional, reads_na_as_none)
     return wanted
 
 

@@ -66,8 +66,8 @@ class Wanted(NamedTuple):
     kind: Any = None
     # Whether an empty cell stands for None.
     is_optional: bool = False
-    # Whether the words in MISSING do too, because they can't be values.
-    has_missing_words: bool = False
+    # Whether the words in MISSING do too, because the type has no such value.
+    reads_na_as_none: bool = False
 
 
 class Cell(NamedTuple):
@@ -141,7 +141,7 @@ class Column:
             self._add_non_integer(cell)
 
     def _is_missing(self, text: str) -> bool:
-        return self.wanted.has_missing_words and text.lower() in MISSING
+        return self.wanted.reads_na_as_none and text.lower() in MISSING
 
     def _compare_with_wanted(self, cell: Cell, readings: dict[str, Any]) -> None:
         kind = self.wanted.kind
@@ -291,11 +291,11 @@ def choose_formats(columns: Sequence[Column], separator: str, decimal: str | Non
     """Give each numeric column one decimal separator: `decimal`, its own, or the file's."""
     numeric = [column for column in columns if column.type == "number"]
     evident = {one for column in numeric if len(column.decimals) == 1 for one in column.decimals}
-    # In a `str` parameter, 19,99 may be a price or a list. It proves nothing, but raises a doubt.
-    is_in_doubt = any(
+    # In a `str` parameter, 19,99 may be a price or a list. So don't assume either separator.
+    has_decimal_commas = any(
         column.decimals == {","} and not column.is_declared_text for column in columns
     )
-    if separator == "," and not evident and not is_in_doubt:
+    if separator == "," and not evident and not has_decimal_commas:
         evident = {"."}
     for column in numeric:
         if decimal:

@@ -236,11 +236,12 @@ class Command(Verb):
         task = tasks.find(path)
         # A CSV file has its own warnings, and Pydantic converts or refuses such values.
         unwarned = {} if source.sheet or policy_of(task.func).pydantic else wanted_by(task)
-        on_names = f" {source.sheet.advice_on_names}" if source.sheet else ""
+        advice_on_names = f" {source.sheet.advice_on_names}" if source.sheet else ""
         for value in source:
-            args, kwargs = checked_call(task, call_of(value), f"Line {source.line}: ", on_names)
+            prefix = f"Line {source.line}: "
+            args, kwargs = checked_call(task, call_of(value), prefix, advice_on_names)
             for name, advice in misfits(unwarned, kwargs):
-                self.warn(f"Line {source.line}: {name!r} {advice}")
+                self.warn(f"{prefix}{name!r} {advice}")
                 del unwarned[name]
             yield args, kwargs
 
@@ -321,16 +322,16 @@ def write_tasks(task: Any, arguments: Sequence[Arguments]) -> Sequence[Written]:
 
 
 def checked_call(
-    task: Any, arguments: Arguments, prefix: str = "", on_names: str = ""
+    task: Any, arguments: Arguments, prefix: str = "", advice_on_names: str = ""
 ) -> Arguments:
     """Return the arguments; raise QueueError if the task does not accept them.
 
-    `on_names` is the advice for arguments that don't match the task's parameters.
+    `advice_on_names` is added if the arguments don't match the task's parameters.
     """
     try:
         check_arguments(task, *typed.dump(task, *arguments))
     except (TypeError, ValueError) as error:
-        advice = on_names if calls.mismatch(task, *arguments) else ""
+        advice = advice_on_names if calls.mismatch(task, *arguments) else ""
         raise QueueError(f"{prefix}{error}{format_hint(task, error)}{advice}") from None
     return arguments
 
