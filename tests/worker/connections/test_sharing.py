@@ -150,6 +150,7 @@ class LimitTests(SharingTestCase):
         Worker("default", self.look, handle_signals=False, **options).run()
         self.assertEqual(self.seen, [self.seen[0]] * 4)
 
+    @needs_server  # A fork can inherit a mutex of SQLite that another thread holds.
     @skipUnless(hasattr(os, "fork"), "needs fork()")
     def test_forked_process_opens_a_session_of_its_own(self):
         context = multiprocessing.get_context("fork")
