@@ -128,16 +128,6 @@ class ProjectTests(TransactionTestCase):
         output = finish(self.start("--burst", *SLOTS.options))
         self.assertLess(output.index("receiver ran"), output.index("loading a model"))
 
-    def test_log_says_that_a_module_that_also_fails_there_needs_the_main_thread(self):
-        self.append("settings", "NOBROKER = {'QUEUES': {'raw': {'HANDLER': 'site_app.chat.f'}}}\n")
-        self.append("chat", NEEDS_MAIN_THREAD + "raise ValueError('Duplicated timeseries')\n")
-        self.enqueue()
-        Job.objects.update(task="site_app.chat.announce")
-        Queue("raw").enqueue({})
-        output = finish(self.start("--burst", *SLOTS.options))
-        self.assertRegex(output, "The task site_app.chat.announce .* needs the main thread")
-        self.assertRegex(output, "The handler site_app.chat.f .* needs the main thread")
-
     def test_worker_in_a_test_does_not_leave_a_mock_in_the_views(self):
         self.append("mocked_urls", "from textwrap import shorten\n")
         self.enterContext(mock.patch("sys.path", [*sys.path, str(self.app)]))

@@ -18,7 +18,7 @@ from django_nobroker.signals import job_done
 from django_nobroker.tasks import SUPPORTED, find_or_none, loading_if_unknown
 from django_nobroker.worker.execution import handlers
 from tests.support.greenlets import SuspendedLoop
-from tests.support.work import Quiet, eventually, fresh, run, work, worker
+from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, run, work, worker
 
 TAGS = ["runtime"]
 
@@ -74,24 +74,14 @@ class ImportTests(Quiet, TransactionTestCase):
     def need_main_thread(self):
         self.assertTrue(is_main_thread())
 
-    def test_module_that_asks_for_an_event_loop_is_imported_once(self):
+    def test_module_is_imported_once_on_the_main_thread_with_an_event_loop(self):
         self.on_import(asyncio.get_event_loop)
-        self.assert_job_runs(self.enqueue(), imports=[False])
-
-    def test_module_that_fails_is_imported_again_on_the_main_thread(self):
-        def set_up_client():
-            loops.add(asyncio.get_event_loop())
-            self.need_main_thread()
-
-        loops = set()
-        self.on_import(set_up_client)
-        self.assert_job_runs(self.enqueue(), imports=[False, True])
-        self.assertEqual(len(loops), 1)
+        self.assert_job_runs(self.enqueue(), imports=[True])
 
     @override_settings(NOBROKER={"HANDLER": "chat.handle"})
     def test_module_of_a_handler_is_too(self):
         self.on_import(self.need_main_thread)
-        self.assert_job_runs(Queue().enqueue({}), imports=[False, True])
+        self.assert_job_runs(Queue().enqueue({}), imports=[True])
 
     @skipUnless(find_spec("greenlet"), "needs greenlet")
     def test_module_may_start_a_browser(self):
@@ -122,24 +112,57 @@ class ImportTests(Quiet, TransactionTestCase):
         job_done.connect(note_handler)
         self.addCleanup(job_done.disconnect, note_handler)
         self.on_import(lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
-        self.assert_job_runs(self.enqueue(), imports=[False, True], handle_signals=True)
+        self.assert_job_runs(self.enqueue(), imports=[True], handle_signals=True)
         [handler] = found
         self.assertIsNot(handler, signal.SIG_IGN)
 
     @mock.patch.object(handlers, "TRY_TASK_AGAIN", 0)
-    def test_later_tries_use_the_main_thread_only_if_the_error_asks_for_it(self):
-        broken = OSError("no key")
-        unsafe = ValueError("signal only works in main thread")
-        self.on_import(mock.Mock(side_effect=[broken, broken, broken, unsafe, None]))
-        for _ in range(3):
+    def test_module_that_fails_is_tried_again_for_the_next_job(self):
+        self.on_import(mock.Mock(side_effect=[OSError("no key"), None]))
+        for _ in range(2):
             self.enqueue()
         self.assertEqual(work(concurrency=2).succeeded, 1)
-        self.assertEqual(self.imports, [False, True, False, False, True])
+        self.assertEqual(self.imports, [True, True])
+
+    def test_worker_off_the_main_thread_gives_a_module_an_event_loop(self):
+        self.on_import(asyncio.get_event_loop)
+        job = self.enqueue()
+        with Background(worker(concurrency=2)) as up:
+            up.wait()
+        self.assertEqual((fresh(job).state, self.imports), ("done", [False]))
+
+    @override_settings(NOBROKER={"QUEUES": {"raw": {"HANDLER": "chat.handle"}}})
+    def test_worker_off_the_main_thread_logs_that_a_module_needs_it(self):
+        self.on_import(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+        self.enqueue()
+        Queue("raw").enqueue({})
+        with (
+            self.assertLogs("django_nobroker", "WARNING") as logs,
+            Background(worker(queues=None, concurrency=2)) as up,
+        ):
+            up.wait()
+        output = "\n".join(logs.output)
+        self.assertRegex(output, "The task chat.announce .* needs the main thread")
+        self.assertRegex(output, "The handler chat.handle .* needs the main thread")
+
+    def test_forced_stop_does_not_wait_for_the_import(self):
+        def hang():
+            stopping.stop(at_once=True)
+            found.append(gave_up.wait(DEADLINE))
+
+        found = []
+        gave_up = threading.Event()
+        self.on_import(hang)
+        job = self.enqueue()
+        stopping = worker(concurrency=2)
+        stopping.on_stuck = lambda *end: gave_up.set()
+        run(stopping)
+        self.assertEqual((found, fresh(job).state, fresh(job).attempts), ([True], "ready", 0))
 
     def test_stop_during_a_failed_import_ends_the_worker_and_costs_no_attempt(self):
         def stop():
             stopping.stop()
-            self.need_main_thread()
+            raise OSError("no key")
 
         self.on_import(stop)
         job = self.enqueue()
