@@ -7,6 +7,7 @@ or ended by its ID alone.
 from __future__ import annotations
 
 import ctypes
+import os
 import sys
 import threading
 import weakref
@@ -59,6 +60,12 @@ class Session:
     def __init__(self, alias: str, driver: Any) -> None:
         self.alias = alias
         self.driver = driver
+        self._inode = _inode(descriptor(driver))
+
+    def own_descriptor(self) -> int | None:
+        """Return the descriptor of its socket. mysqlclient reports one even after closing it."""
+        number = descriptor(self.driver)
+        return number if _inode(number) == self._inode else None
 
     def cancel(self) -> None:
         """Cancel the running statement, if any."""
@@ -164,3 +171,9 @@ def _libpq(extension: str) -> ctypes.CDLL | None:
     except (OSError, KeyError, AttributeError):
         return None
     return library
+
+
+def _inode(number: int | None) -> int | None:
+    with suppress(OSError):
+        return None if number is None else os.fstat(number).st_ino
+    return None

@@ -17,10 +17,8 @@ from ..values.queue_filter import ALL, QueueFilter, checked_patterns
 from .prefetching import MAX_PREFETCH_SECONDS
 
 MAX_CONCURRENCY = 100_000
-# With --shared-connections and many slots, jobs start in groups of this size. Otherwise, they would
-# all have started before the line for connections looks crowded. Thousands of threads that start at
-# once also compete for the GIL, and their jobs would be released before they had begun.
-START_GROUP = 20
+# See `WorkerOptions.starts_jobs_in_groups`.
+MANY_SLOTS = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,8 +66,8 @@ class WorkerOptions:
 
     @property
     def starts_jobs_in_groups(self) -> bool:
-        """Whether jobs share connections, and there are more than START_GROUP slots."""
-        return self.shared_connections is not None and self.concurrency > START_GROUP
+        """Whether jobs share connections, and there are more than MANY_SLOTS slots."""
+        return self.shared_connections is not None and self.concurrency > MANY_SLOTS
 
     def serves(self, queue: str) -> bool:
         """Return whether a queue is among those to serve."""

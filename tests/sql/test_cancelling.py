@@ -1,10 +1,11 @@
 """Interrupting a session, and noticing that a PostgreSQL transaction has ended."""
 
+import socket
 from contextlib import suppress
 from unittest import mock, skipUnless
 
 from django.db import Error, connection, transaction
-from django.test import TransactionTestCase
+from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import sql
 from django_nobroker.sql import cancelling
@@ -28,6 +29,15 @@ class SessionTestCase(Quiet, TransactionTestCase):
         self.addCleanup(other.close)
         other.ensure_connection()
         return other
+
+
+class DescriptorTests(SimpleTestCase):
+    def test_descriptor_that_another_file_has_got_is_not_the_sessions(self):
+        with socket.socket() as driver, open(__file__) as file:
+            session = cancelling.Session("default", driver)
+            self.assertEqual(session.own_descriptor(), driver.fileno())
+            with mock.patch.object(cancelling, "descriptor", return_value=file.fileno()):
+                self.assertIsNone(session.own_descriptor())
 
 
 @mysql
