@@ -39,9 +39,10 @@ class QueryingMiddleware:
         execute("SELECT 1")
 
 
-class SilentMiddleware:
+class ReadingMiddleware:
     @contextmanager
     def run(self, job):
+        Group.objects.exists()
         yield
 
 
@@ -119,6 +120,25 @@ class SessionTests(Quiet, TransactionTestCase):
         self.assertEqual(Group.objects.get().name, "run 2")
         self.assertIn(f"{self.job} lost its session", Attempt.objects.get().message)
 
+    def test_job_that_only_resets_its_session_afterwards_succeeds(self):
+        def handler(job):
+            execute(CHANGE)
+            job.remember("call", self.pay)
+            execute(CHANGE)
+
+        work(handler)
+        self.assert_done(failures=0)
+
+    def test_procedure_is_refused_too(self):
+        def handler(job):
+            execute(CHANGE)
+            job.remember("call", self.pay)
+            with connection.cursor() as cursor:
+                cursor.callproc("report")
+
+        work(handler, max_jobs=1)
+        self.assertIn("lost its session", fresh(self.job).last_error)
+
     def test_reconnecting_does_not_hide_the_loss(self):
         def handler(job):
             execute(CHANGE)
@@ -142,8 +162,8 @@ class SessionTests(Quiet, TransactionTestCase):
         work(lambda job: job.remember("call", self.pay))
         self.assert_done(failures=0)
 
-    @with_middleware("SilentMiddleware")
-    def test_middleware_that_sends_no_query_costs_no_attempt(self):
+    @with_middleware("ReadingMiddleware")
+    def test_middleware_that_only_uses_the_orm_costs_no_attempt(self):
         work(self.pay_and_write)
         self.assert_done(failures=0)
 

@@ -41,7 +41,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from ... import compat, sql
 from ...clock import monotonic
 from ...integrations import telemetry
-from . import registry
+from . import refusing, registry
 from .attempt import AttemptThread
 from .borrowing import Borrower
 from .caches import ThreadCaches
@@ -81,8 +81,8 @@ class ThreadConnections:
         self.wakeup = threading.Event()
         # True while middleware runs before the handler.
         self.is_in_middleware = False
-        # The error for each database that the job may no longer use. See `guarding_session`.
-        self.lost_sessions: dict[str, str] = {}
+        # The connection that refuses the job's queries. See `guarding_session`.
+        self._refusing: BaseDatabaseWrapper | None = None
         self._session_pools: SessionPools | None = None
         self._borrowers: dict[str, Borrower] = {}
         self._is_in_sync_call = False
@@ -188,13 +188,21 @@ class ThreadConnections:
         They would otherwise run without its tenant, role or locks. `error` is their message.
         """
         managed = self._by_alias[alias]
-        was_lost = self.lost_sessions.pop(alias, None) is not None
+        was_lost = self._refusing is not None
+        self.allow_queries()
         had_state = managed.may_hold_job_state
         try:
             yield
         finally:
             if was_lost or (had_state and not managed.may_hold_job_state):
-                self.lost_sessions[alias] = error
+                self._refusing = managed.connection
+                refusing.refuse_queries(managed.connection, error)
+
+    def allow_queries(self) -> None:
+        """Undo the effect of `guarding_session`."""
+        if self._refusing is not None:
+            refusing.allow_queries(self._refusing)
+            self._refusing = None
 
     def close_scarce(self) -> None:
         """Close the connections to databases that have too few, and leave the others alone."""
@@ -213,7 +221,7 @@ class ThreadConnections:
     def detach(self) -> None:
         """Undo `attach`."""
         self.scoped = None
-        self.lost_sessions.clear()
+        self.allow_queries()
 
     def interrupt(self, *, for_good: bool = False) -> list[sql.Session]:
         """Call `interrupt` on each connection, and return the open sessions. From any thread."""
@@ -238,8 +246,7 @@ class ThreadConnections:
 
     def _add_borrower(self, managed: ManagedConnection) -> None:
         if self._session_pools is not None and sql.dialect(managed.connection).shares_sessions:
-            pool = self._session_pools.pool_of(managed.alias)
-            self._borrowers[managed.alias] = Borrower(managed, self, pool)
+            self._borrowers[managed.alias] = Borrower(managed, self, self._session_pools)
 
     def _has_borrowed(self, managed: ManagedConnection) -> bool:
         """Return whether a connection has had a shared session. Jobs may have left state on it."""

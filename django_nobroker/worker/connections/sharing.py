@@ -16,7 +16,7 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,6 +26,7 @@ from django.db import connections
 from ... import sql
 from ...clock import monotonic
 from ...output.logs import about
+from .newcomers import Newcomers
 from .shortage import shortage_of
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ logger = logging.getLogger("django_nobroker")
 CLOSE_AFTER = 60.0
 # Seconds for which a job waits, and another holds its place, before the log says why.
 EXPLAIN_AFTER = 1.0
+# Once a thread that may exceed N has waited in vain for this many seconds, no such thread waits.
+EXCEED_AFTER = 0.5
 
 
 def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False) -> int:
@@ -70,10 +73,9 @@ class IdleSession(NamedTuple):
 class SessionPool:
     """The places and the idle sessions of one database. Thread-safe."""
 
-    def __init__(self, alias: str, size: int, wake_claimer: Callable[[], None]) -> None:
+    def __init__(self, alias: str, size: int) -> None:
         self.alias = alias
         self.size = size
-        self._wake_claimer = wake_claimer
         self.is_closed = False
         self._pid = os.getpid()
         self._lock = threading.Lock()
@@ -81,12 +83,10 @@ class SessionPool:
         self._holders: dict[Borrower, float] = {}
         # The urgent ones come first.
         self._line: deque[Borrower] = deque()
-        # Those in line whose jobs haven't had a place yet.
-        self._newcomers: set[Borrower] = set()
         # When the line formed or last moved.
         self._moved_at = 0.0
-        # Whether its last move was an extra place that `check` granted after a timeout.
-        self._is_stalled = False
+        # Whether each borrower's own limit applies, rather than N.
+        self._has_extra_places = False
         self._idle: list[IdleSession] = []
         self._explained: set[tuple[str, str]] = set()
 
@@ -96,24 +96,18 @@ class SessionPool:
         return os.getpid() != self._pid
 
     @property
-    def is_crowded(self) -> bool:
-        """Whether more than N jobs wait for their first place. The worker then starts no others.
+    def is_exceeded(self) -> bool:
+        """Whether more than N places are taken."""
+        return len(self._holders) > self.size
 
-        A deploy can release only jobs that haven't started. This is false after a stall, because
-        the holders may be waiting for such a job.
-        """
-        return len(self._newcomers) > self.size and not self._is_stalled
-
-    def request(self, borrower: Borrower, *, is_newcomer: bool = False) -> bool:
+    def request(self, borrower: Borrower) -> bool:
         """Grant a place and return True, or put the borrower in line."""
         with self._lock:
-            if len(self._holders) < borrower.limit:
+            if self._has_place_for(borrower):
                 self._grant(borrower)
                 return True
             if not self._line:
-                self._note_move()
-            if is_newcomer:
-                self._newcomers.add(borrower)
+                self._moved_at = monotonic()
             if borrower.is_urgent():
                 self._line.appendleft(borrower)
             else:
@@ -123,7 +117,6 @@ class SessionPool:
     def leave(self, borrower: Borrower, idle: IdleSession | None = None) -> None:
         """Give up a place or the wait for one, and leave a session for the next holder."""
         with self._lock:
-            was_crowded = self.is_crowded
             if self._holders.pop(borrower, None) is not None:
                 if idle is not None and not self.is_closed:
                     self._idle.append(idle)
@@ -131,10 +124,8 @@ class SessionPool:
                 if (successor := self._next_in_line()) is not None:
                     self._admit(successor)
             elif not borrower.has_place and borrower in self._line:
-                self._leave_line(borrower)
+                self._line.remove(borrower)
             borrower.has_place = False
-            if was_crowded and not self.is_crowded:
-                self._wake_claimer()
         if idle is not None:
             idle.close()
 
@@ -152,6 +143,7 @@ class SessionPool:
     def check(self) -> None:
         """Close the sessions that aren't needed, and help a line that doesn't move."""
         self._close_idle(0.0 if shortage_of(self.alias).is_active else CLOSE_AFTER, wait=0.0)
+        self._add_extra_places_if_needed()
         now = monotonic()
         with self._lock:
             if not self._line:
@@ -164,8 +156,6 @@ class SessionPool:
                 # no longer counts, so the limit is exceeded until it has finished.
                 del self._holders[oldest]
                 self._admit(first)
-                self._is_stalled = True
-                self._wake_claimer()
         if is_stalled:
             self._explain(oldest, "One more is opened until it ends, so that other jobs can go on.")
         elif now - first.asked_at >= EXPLAIN_AFTER:
@@ -188,26 +178,30 @@ class SessionPool:
     def _next_in_line(self) -> Borrower | None:
         """Return the first borrower whose limit has a free place."""
         for borrower in self._line:
-            if len(self._holders) < borrower.limit:
+            if self._has_place_for(borrower):
                 return borrower
             if not borrower.is_urgent():
                 # None of the rest has a higher limit.
                 break
         return None
 
+    def _has_place_for(self, borrower: Borrower) -> bool:
+        return len(self._holders) < (borrower.limit if self._has_extra_places else self.size)
+
     def _admit(self, borrower: Borrower) -> None:
-        self._leave_line(borrower)
-        self._note_move()
+        self._line.remove(borrower)
+        self._moved_at = monotonic()
         self._grant(borrower)
         borrower.wakeup.set()
 
-    def _leave_line(self, borrower: Borrower) -> None:
-        self._line.remove(borrower)
-        self._newcomers.discard(borrower)
-
-    def _note_move(self) -> None:
-        self._moved_at = monotonic()
-        self._is_stalled = False
+    def _add_extra_places_if_needed(self) -> None:
+        """Exceed N only on a site that needs it. A pooler may have no more sessions to give."""
+        with self._lock:
+            is_needed = bool(self._line) and self._line[0].limit > self.size
+            if is_needed and monotonic() - self._moved_at >= EXCEED_AFTER:
+                self._has_extra_places = True
+                while (borrower := self._next_in_line()) is not None:
+                    self._admit(borrower)
 
     def _close_idle(self, seconds: float, *, wait: float) -> None:
         with self._lock:
@@ -242,9 +236,9 @@ class SessionPool:
 class SessionPools:
     """The `SessionPool` of each database, for one run of a worker."""
 
-    def __init__(self, size: int, wake_claimer: Callable[[], None]) -> None:
+    def __init__(self, size: int) -> None:
+        self.newcomers = Newcomers(size)
         self._size = size
-        self._wake_claimer = wake_claimer
         self._by_alias: dict[str, SessionPool] = {}
 
     def pool_of(self, alias: str) -> SessionPool:
@@ -252,12 +246,7 @@ class SessionPools:
         if (pool := self._by_alias.get(alias)) is not None:
             return pool
         # Another thread may be creating one too.
-        return self._by_alias.setdefault(alias, SessionPool(alias, self._size, self._wake_claimer))
-
-    @property
-    def is_crowded(self) -> bool:
-        """See `SessionPool.is_crowded`."""
-        return any(pool.is_crowded for pool in list(self._by_alias.values()))
+        return self._by_alias.setdefault(alias, SessionPool(alias, self._size))
 
     def check(self) -> None:
         """See `SessionPool.check`. The watcher calls this several times a second."""

@@ -3,22 +3,28 @@
 import asyncio
 import logging
 import threading
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from unittest import mock
 
 from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
-from django_nobroker.worker.claiming.claimer import Claimer
-from django_nobroker.worker.connections import borrowing, registry
+from django_nobroker import Job, task
+from django_nobroker.worker.claimed import Phase
+from django_nobroker.worker.connections import borrowing, registry, sharing
 from tests.support.aliases import added_database
 from tests.support.statements import ask, execute
-from tests.support.work import eventually, states
+from tests.support.work import eventually, fresh, states
 
 from .sharing import SESSION, SET_TENANT, SharingTestCase
 
 TAGS = ["locks", "driver"]
+
+
+@task
+def send_mail():
+    pass
 
 
 class QueryingHandler(logging.Handler):
@@ -42,6 +48,7 @@ class ExtraPlaceTests(SyncJobsTestCase):
     def setUp(self):
         super().setUp()
         self.handler = QueryingHandler()
+        self.enterContext(mock.patch.object(sharing, "EXCEED_AFTER", 0.0))
 
     def log(self, job):
         self.handler.handle(logging.makeLogRecord({}))
@@ -86,6 +93,10 @@ class ExtraPlaceTests(SyncJobsTestCase):
         connection_created.connect(set_up)
         self.addCleanup(connection_created.disconnect, set_up)
         self.check_log_leaves_its_place()
+        # Within the limit, a login for each line would be a waste.
+        with self.working():
+            self.assert_succeed(self.queue.enqueue("log"))
+        self.assertIsNotNone(self.seen[-1])
 
     def test_log_handler_leaves_a_job_its_own_session(self):
         def look_and_log(job):
@@ -121,25 +132,40 @@ class DeadSessionTests(SyncJobsTestCase):
 
 
 class CrowdTests(SyncJobsTestCase):
-    def test_no_job_starts_while_many_wait_for_their_first_connection(self):
-        polled = threading.Event()
-        claim = Claimer.claim
-
-        def note_poll(claimer):
-            was_enqueued = bool(late)
-            batch = claim(claimer)
-            if was_enqueued:
-                polled.set()
-            return batch
-
-        late = []
-        with mock.patch.object(Claimer, "claim", note_poll), self.working(concurrency=8):
+    @contextmanager
+    def crowded(self):
+        """Provide the jobs that have started, and one that is held back."""
+        with self.working(concurrency=8):
             jobs = [self.start("hold"), *(self.start_waiting("look_sync") for _ in range(2))]
-            late.append(self.queue.enqueue("look_sync"))
-            eventually(polled.is_set)
-            self.assertEqual(states(*late), ["ready"])
+            newcomers = self.up.worker._latest_run.context.session_pools.newcomers
+            eventually(lambda: newcomers._in_line.total() == 2)
+            late = self.queue.enqueue("note", max_attempts=1)
+            claimed_jobs = self.up.worker._latest_run.context.claimed_jobs
+            eventually(lambda: Phase.HELD_BACK in {one.phase for one in claimed_jobs.all()})
+            yield jobs, late
+
+    def note(self, job):
+        self.seen.append("started")
+
+    def test_job_that_is_held_back_starts_when_the_line_moves(self):
+        with self.crowded() as (jobs, late):
             self.resume.set()
-            self.assert_succeed(*jobs, *late)
+            self.assert_succeed(*jobs, late)
+
+    def test_stop_releases_a_job_that_is_held_back(self):
+        before = set(threading.enumerate())
+        with self.crowded() as (jobs, late):
+            self.up.worker.stop()
+            eventually(lambda: states(late) == ["ready"])
+            self.resume.set()
+            self.assert_succeed(*jobs)
+        self.assertEqual((fresh(late).attempts, "started" in self.seen), (0, False))
+        eventually(lambda: set(threading.enumerate()) <= before)
+
+    def test_job_of_another_task_starts(self):
+        with self.crowded():
+            other = send_mail.enqueue()
+            eventually(lambda: Job.objects.get(pk=other.id).state == "done")
 
 
 class RememberTests(SyncJobsTestCase):

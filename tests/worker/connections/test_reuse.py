@@ -40,6 +40,12 @@ class ReuseTests(TransactionTestCase):
         self.send("SET ROLE acme")
         self.assert_kept("the session was changed", is_needed=True)
 
+    def test_job_does_not_depend_on_a_statement_that_is_merely_unknown(self):
+        self.send("REFRESH MATERIALIZED VIEW totals")
+        self.assert_kept("the session was changed")
+        self.send("/* trace */ SET ROLE acme")
+        self.assertTrue(self.managed.may_hold_job_state)
+
     def test_search_path(self):
         self.managed.search_path = "public"
         self.send("SET search_path TO acme")

@@ -24,14 +24,19 @@ class Borrower:
 
 class PoolTests(SimpleTestCase):
     def setUp(self):
-        self.wake_claimer = mock.Mock()
-        self.pool = SessionPool("default", 2, self.wake_claimer)
+        self.pool = SessionPool("default", 2)
         self.holders = [self.ask(), self.ask()]
 
-    def ask(self, limit=2, **options):
+    def ask(self, limit=2):
         borrower = Borrower(limit, is_urgent=limit > 2)
-        self.assertEqual(self.pool.request(borrower, **options), borrower.has_place)
+        self.assertEqual(self.pool.request(borrower), borrower.has_place)
         return borrower
+
+    def add_extra_places(self):
+        borrower = self.ask(3)
+        with mock.patch.object(sharing, "EXCEED_AFTER", 0.0):
+            self.pool.check()
+        self.pool.leave(borrower)
 
     def assert_places(self, borrowers, expected):
         self.assertEqual([borrower.has_place for borrower in borrowers], expected)
@@ -50,48 +55,45 @@ class PoolTests(SimpleTestCase):
         self.pool.leave(self.holders[0])
         self.assert_places(line, [False, True])
 
+    def test_limit_is_exceeded_only_after_a_wait_in_vain(self):
+        line = [self.ask()]
+        with mock.patch.object(sharing, "EXCEED_AFTER", 0.0):
+            self.pool.check()
+        line += [self.ask(4), self.ask(4)]
+        with mock.patch.object(sharing, "EXCEED_AFTER", HOUR):
+            self.pool.check()
+        self.assert_places(line, [False, False, False])
+        with mock.patch.object(sharing, "EXCEED_AFTER", 0.0):
+            self.pool.check()
+        self.assert_places(line, [False, True, True])
+
     def test_higher_limit_passes_the_line(self):
+        self.add_extra_places()
         self.assert_places([self.ask(), self.ask(3), self.ask(3)], [False, True, False])
 
     def test_extra_place_does_not_go_to_an_ordinary_borrower(self):
+        self.add_extra_places()
         extra, ordinary = self.ask(3), self.ask()
         self.pool.leave(extra)
         self.assertFalse(ordinary.has_place)
 
     def test_highest_place_goes_past_urgent_borrowers_with_lower_limits(self):
+        self.add_extra_places()
         self.ask(3)
         highest = self.ask(4)
         line = [self.ask(), self.ask(4), self.ask(3)]
         self.pool.leave(highest)
         self.assert_places(line, [False, True, False])
 
-    def test_only_newcomers_crowd_the_line(self):
-        for is_newcomer in (False, False, False, True, True):
-            self.ask(is_newcomer=is_newcomer)
-        self.assertFalse(self.pool.is_crowded)
-        self.ask(is_newcomer=True)
-        self.assertTrue(self.pool.is_crowded)
-
-    def test_claimer_is_woken_when_the_crowd_has_gone(self):
-        line = [self.ask(is_newcomer=True) for _ in range(4)]
-        self.pool.leave(self.holders[0])
-        self.wake_claimer.assert_not_called()
-        self.pool.leave(line[-1])
-        self.wake_claimer.assert_called_once()
-        self.assertFalse(self.pool.is_crowded)
-
-    def test_stall_admits_one_and_lets_jobs_start_until_the_line_moves(self):
-        line = [self.ask(is_newcomer=True) for _ in range(6)]
+    def test_stall_admits_one(self):
+        line = [self.ask(), self.ask()]
         line[0].max_wait = lambda: 0.0
         self.pool.check()
         self.pool.check()
-        self.assert_places(line[:2], [True, False])
-        self.assertFalse(self.pool.is_crowded)
-        self.wake_claimer.assert_called_once()
-        self.pool.leave(line[0])
-        self.assertTrue(self.pool.is_crowded)
+        self.assert_places(line, [True, False])
 
     def test_extra_places_do_not_hide_a_stall(self):
+        self.add_extra_places()
         waiting = self.ask()
         with mock.patch.object(sharing, "monotonic", return_value=sharing.monotonic() + 2 * HOUR):
             self.pool.leave(self.ask(4))

@@ -1,11 +1,13 @@
 """Jobs that take turns with a few sessions, under `shared_connections`."""
 
 import asyncio
+import itertools
 import multiprocessing
 import os
 import threading
 import warnings
 from contextlib import contextmanager, suppress
+from functools import partial
 from unittest import mock, skipUnless
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -363,20 +365,22 @@ class ReceiverTests(SharingTestCase):
             self.assert_succeed(self.queue.enqueue("once"))
         self.assertEqual(self.seen, ["acme", "acme", None])
 
-    def test_wrapper_that_a_receiver_adds_each_time_is_kept_once(self):
+    def test_wrapper_that_a_receiver_adds_replaces_its_predecessor(self):
         def add_wrapper():
-            connection.execute_wrappers.append(lambda execute, *args: count(execute, *args))
+            connection.execute_wrappers.append(partial(note, next(numbers)))
 
-        def count(execute, *args):
-            calls.append(args[0])
-            return execute(*args)
+        def note(number, execute, statement, *args):
+            if statement == SESSION:
+                calls.append(number)
+            return execute(statement, *args)
 
         calls = []
+        numbers = itertools.count()
         self.receive(add_wrapper)
         self.resume.set()
         with self.working():
             self.assert_succeed(self.queue.enqueue("look_twice"))
-        self.assertEqual(calls.count(SESSION), 2)
+        self.assertEqual(calls, [0, 1])
 
     def test_failing_receiver_frees_the_place(self):
         statements = [SESSION, "SELECT * FROM missing"]
@@ -407,7 +411,7 @@ class WaitingTests(SharingTestCase):
             await sync_to_async(lambda: (ask(SESSION), self.seen.append(job.pk)))()
 
         self.note = note
-        with mock.patch.object(sharing.SessionPool, "is_crowded", False), self.working():
+        with mock.patch.object(sharing.Newcomers, "hold_back", return_value=None), self.working():
             self.start("set_tenant")
             jobs = [self.start_waiting("note") for _ in range(3)]
             self.resume.set()

@@ -1,0 +1,33 @@
+"""Which statements leave state on a session, and which touch nothing else."""
+
+from django.test import SimpleTestCase
+
+from django_nobroker.sql.statements import only_affects_session, sets_state
+
+# Whether each sets state, and whether it only affects the session.
+STATEMENTS = {
+    "SET ROLE acme": (True, True),
+    "-- tenant\nset @tenant = 'acme';": (True, True),
+    "SELECT set_config('app.tenant', %s, false)": (True, True),
+    "SELECT set_config('app.tenant', %s, true)": (False, True),
+    "SET LOCAL ROLE acme": (False, True),
+    "RESET ROLE": (False, True),
+    "SELECT pg_advisory_unlock(1) -- report": (False, True),
+    "SELECT RELEASE_LOCK('report')": (False, True),
+    "SELECT pg_try_advisory_lock(1)": (True, False),
+    "SELECT GET_LOCK('report', 0)": (True, False),
+    "CALL set_tenant(1)": (True, False),
+    "CREATE TEMPORARY TABLE rows (id int)": (True, False),
+    "SET ROLE acme; DELETE FROM invoice": (True, False),
+    "SELECT set_config('a', tenant, true) FROM invoice": (False, False),
+    "SELECT pg_advisory_xact_lock(1)": (False, False),
+    "/* trace */ UPDATE invoice\nSET paid = true": (False, False),
+    "TRUNCATE invoice": (False, False),
+}
+
+
+class StatementTests(SimpleTestCase):
+    def test_statements_are_classified(self):
+        for statement, expected in STATEMENTS.items():
+            with self.subTest(statement):
+                self.assertEqual((sets_state(statement), only_affects_session(statement)), expected)
