@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import closing
 from unittest import mock
 
 from django.contrib.auth.models import Group
@@ -269,10 +270,38 @@ class ExitTests(TransactionTestCase):
         self.assertEqual(results, ["sent"])
         eventually(loop.is_closed)
 
+    def test_loop_without_tasks_is_closed_before_worker_stopped(self):
+        found = []
+        self.on_worker_stopped(lambda **kwargs: found.append(self.tasks[0].get_loop().is_closed()))
+        self.leave_behind(lambda: asyncio.sleep(0))
+        self.assertEqual(found, [True])
+
+    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    def test_receiver_of_worker_stopped_does_not_wait_for_the_stopped_loop(self):
+        def close_client(**kwargs):
+            with closing(asyncio.sleep(0)) as coroutine:
+                try:
+                    asyncio.run_coroutine_threadsafe(coroutine, self.tasks[0].get_loop())
+                except RuntimeError as error:
+                    errors.append(str(error))
+
+        errors = []
+        self.on_worker_stopped(close_client)
+        with self.assertLogs("django_nobroker", "WARNING"):
+            self.leave_behind(keep_alive)
+        self.assertEqual(errors, ["The worker's event loop has stopped. Use run_until_complete()."])
+
+    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
     def test_receiver_of_worker_stopped_can_close_the_loop(self):
-        self.on_worker_stopped(lambda **kwargs: self.tasks[0].get_loop().close())
+        def close(**kwargs):
+            [task] = self.tasks
+            task.cancel()
+            task.get_loop().run_until_complete(asyncio.wait([task]))
+            task.get_loop().close()
+
+        self.on_worker_stopped(close)
         with self.assertNoLogs("django_nobroker", "WARNING"):
-            self.leave_behind(lambda: asyncio.sleep(0))
+            self.leave_behind(keep_alive)
 
     @mock.patch.object(leftovers, "EXIT_WAIT", 0)
     @mock.patch.object(lifecycle, "FORCED_GRACE", 0.01)
