@@ -102,7 +102,8 @@ def _has_iterable_in_union(schema: Any) -> bool:
         for choice in schema.get("choices", ()):
             if isinstance(choice, dict) and choice.get("type") == "generator":
                 return True
-    return any(map(_has_iterable_in_union, schema.values()))
+    # A default is the project's data, and may look like a schema.
+    return any(_has_iterable_in_union(part) for key, part in schema.items() if key != "default")
 
 
 def _parts(value: Any) -> dict[Any, Any]:

@@ -27,8 +27,12 @@ _PATH_TOKEN = re.compile(
     r"/(?:services/T\w{1,20}+/B\w{1,20}+/|api/webhooks/\d{1,25}+/|bot\d{1,20}+:)([\w-]{20,500}+)"
 )
 # The token in a link for a password reset, from Django's PasswordResetTokenGenerator: a time from
-# 2022 to 2041 in base 36, and a hash. With an extension, it is more likely the name of a file.
-_RESET_TOKEN = re.compile(r"(?:[/=-]|%2[Ff]|%3[Dd])[b-k][0-9a-z]{5}-([0-9a-f]{32})(?![\w-]|\.\w)")
+# 2022 to 2041 in base 36, and a hash. With an extension, or a common word as its time, it is more
+# likely the name of a file.
+_RESET_TOKEN = re.compile(
+    r"(?:[/=-]|%2[Ff]|%3[Dd])(?!backup|bundle|client|device|export|folder|import)"
+    r"[b-k][0-9a-z]{5}-([0-9a-f]{32})(?![\w-]|\.\w)"
+)
 # The body of a PEM block with a private key. Its line breaks may be escaped, and its end cut off.
 # In the traceback of an exception group, each line starts with "|".
 _PRIVATE_KEY = re.compile(

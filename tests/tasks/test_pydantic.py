@@ -280,6 +280,13 @@ class IterableTests(PydanticTestCase):
             [line] = logs.output
             self.assertRegex(line, f"take has pydantic=True.*its {what} has an Iterable in a union")
 
+    def test_default_that_looks_like_a_schema_is_accepted(self):
+        class Form(BaseModel):
+            field: dict = {"type": "union", "choices": None}
+
+        with self.assertNoLogs("django_nobroker", "WARNING"):
+            self.enqueue_twice({"plain": Form})
+
     def test_other_iterables_and_unions_do_not_warn(self):
         with self.assertNoLogs("django_nobroker", "WARNING"):
             self.enqueue_twice({"return": Iterable[int] | None, "plain": str | list[dict]})

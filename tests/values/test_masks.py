@@ -170,6 +170,7 @@ class EmbeddedSecretTests(SimpleTestCase):
 
     def test_values_without_secrets_are_unchanged(self):
         for value in (
+            f"/tmp/export-{HASH}",
             "http://localhost:8000/@ann",
             "http://[::1]:8000/ann@example.org",
             "ssh://git@example.org/shop.git",
