@@ -13,6 +13,8 @@ STATEMENTS = {
     "SET LOCAL ROLE acme": (False, True),
     "RESET ROLE": (False, True),
     "SELECT pg_advisory_unlock(1) -- report": (False, True),
+    "SELECT pg_catalog.pg_advisory_unlock(hashtext(%s)) AS freed": (False, True),
+    "CREATE OR REPLACE TEMP VIEW invoice AS SELECT 1": (True, False),
     "SELECT RELEASE_LOCK('report')": (False, True),
     "SELECT pg_try_advisory_lock(1)": (True, False),
     "SELECT GET_LOCK('report', 0)": (True, False),

@@ -129,6 +129,22 @@ class SessionTests(Quiet, TransactionTestCase):
         work(handler)
         self.assert_done(failures=0)
 
+    @skipIf(connection.vendor != "postgresql", "needs psycopg's sql module")
+    def test_composed_statements_count_like_others(self):
+        from django.db.backends.postgresql.psycopg_any import sql
+
+        def handler(job):
+            execute(sql.SQL("SET app.tenant = {}").format(sql.Literal("acme")))
+            job.remember("call", self.pay)
+            execute(sql.SQL("RESET app.{}").format(sql.Identifier("tenant")))
+            resets.append(job.attempts)
+            Group.objects.exists()
+
+        resets = []
+        work(handler)
+        self.assert_done(failures=1)
+        self.assertEqual(len(resets), 2)
+
     def test_procedure_is_refused_too(self):
         def handler(job):
             execute(CHANGE)

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 from django.db import OperationalError
 from django.db.backends.utils import CursorWrapper
 
-from ...sql.statements import only_affects_session
+from ...sql.statements import only_affects_session, text_of
 
 # The methods of the drivers' cursors that send statements, apart from execute().
 SENDING = ("callproc", "copy", "copy_expert", "copy_from", "copy_to", "executemany", "stream")
@@ -24,7 +24,7 @@ class RefusingCursor(CursorWrapper):
             setattr(self, name, partial(_refuse, error))
 
     def execute(self, sql: Any, params: Any = None) -> Any:
-        if not only_affects_session(str(sql)):
+        if not only_affects_session(text_of(sql, self.db.connection)):
             _refuse(self._error)
         return super().execute(sql, params)
 

@@ -38,7 +38,7 @@ logger = logging.getLogger("django_nobroker")
 CLOSE_AFTER = 60.0
 # Seconds for which a job waits, and another holds its place, before the log says why.
 EXPLAIN_AFTER = 1.0
-# Once a thread that may exceed N has waited in vain for this many seconds, no such thread waits.
+# Seconds for which the first thread that may exceed N waits for an ordinary place.
 EXCEED_AFTER = 0.5
 
 
@@ -129,6 +129,18 @@ class SessionPool:
         if idle is not None:
             idle.close()
 
+    def add_extra_places_if_stuck(self) -> None:
+        """Let borrowers exceed N from now on, if the line hasn't moved for EXCEED_AFTER seconds.
+
+        A site that doesn't need them never gets them, because a pooler may have no sessions to
+        spare. Waiters call this, since the watcher may itself be waiting for a log handler.
+        """
+        with self._lock:
+            if self._line and monotonic() - self._moved_at >= EXCEED_AFTER:
+                self._has_extra_places = True
+                while (borrower := self._next_in_line()) is not None:
+                    self._admit(borrower)
+
     def take_idle(self, params: Mapping[str, Any]) -> IdleSession | None:
         """Return the newest session with these parameters. Without one, make room for a new one."""
         with self._lock:
@@ -143,7 +155,6 @@ class SessionPool:
     def check(self) -> None:
         """Close the sessions that aren't needed, and help a line that doesn't move."""
         self._close_idle(0.0 if shortage_of(self.alias).is_active else CLOSE_AFTER, wait=0.0)
-        self._add_extra_places_if_needed()
         now = monotonic()
         with self._lock:
             if not self._line:
@@ -193,15 +204,6 @@ class SessionPool:
         self._moved_at = monotonic()
         self._grant(borrower)
         borrower.wakeup.set()
-
-    def _add_extra_places_if_needed(self) -> None:
-        """Exceed N only on a site that needs it. A pooler may have no more sessions to give."""
-        with self._lock:
-            is_needed = bool(self._line) and self._line[0].limit > self.size
-            if is_needed and monotonic() - self._moved_at >= EXCEED_AFTER:
-                self._has_extra_places = True
-                while (borrower := self._next_in_line()) is not None:
-                    self._admit(borrower)
 
     def _close_idle(self, seconds: float, *, wait: float) -> None:
         with self._lock:

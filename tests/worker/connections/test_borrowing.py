@@ -48,7 +48,10 @@ class ExtraPlaceTests(SyncJobsTestCase):
     def setUp(self):
         super().setUp()
         self.handler = QueryingHandler()
-        self.enterContext(mock.patch.object(sharing, "EXCEED_AFTER", 0.0))
+        for module in (borrowing, sharing):
+            self.enterContext(mock.patch.object(module, "EXCEED_AFTER", 0.01))
+        # The watcher may be waiting for a log handler too.
+        self.enterContext(mock.patch.object(sharing.SessionPools, "check"))
 
     def log(self, job):
         self.handler.handle(logging.makeLogRecord({}))
@@ -161,6 +164,10 @@ class CrowdTests(SyncJobsTestCase):
             self.assert_succeed(*jobs)
         self.assertEqual((fresh(late).attempts, "started" in self.seen), (0, False))
         eventually(lambda: set(threading.enumerate()) <= before)
+
+    def test_job_with_another_priority_starts(self):
+        with self.crowded():
+            self.assert_succeed(self.queue.enqueue("note", priority=50))
 
     def test_job_of_another_task_starts(self):
         with self.crowded():

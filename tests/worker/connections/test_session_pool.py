@@ -35,7 +35,7 @@ class PoolTests(SimpleTestCase):
     def add_extra_places(self):
         borrower = self.ask(3)
         with mock.patch.object(sharing, "EXCEED_AFTER", 0.0):
-            self.pool.check()
+            self.pool.add_extra_places_if_stuck()
         self.pool.leave(borrower)
 
     def assert_places(self, borrowers, expected):
@@ -56,15 +56,12 @@ class PoolTests(SimpleTestCase):
         self.assert_places(line, [False, True])
 
     def test_limit_is_exceeded_only_after_a_wait_in_vain(self):
-        line = [self.ask()]
-        with mock.patch.object(sharing, "EXCEED_AFTER", 0.0):
-            self.pool.check()
-        line += [self.ask(4), self.ask(4)]
+        line = [self.ask(), self.ask(4), self.ask(4)]
         with mock.patch.object(sharing, "EXCEED_AFTER", HOUR):
-            self.pool.check()
+            self.pool.add_extra_places_if_stuck()
         self.assert_places(line, [False, False, False])
         with mock.patch.object(sharing, "EXCEED_AFTER", 0.0):
-            self.pool.check()
+            self.pool.add_extra_places_if_stuck()
         self.assert_places(line, [False, True, True])
 
     def test_higher_limit_passes_the_line(self):
