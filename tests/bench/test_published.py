@@ -141,9 +141,11 @@ class ManualTests(SimpleTestCase):
             "docs/explanation/benchmarks.md": [
                 *traffic("ordinary", "limits-4"),
                 rows,
-                *calls("slow-calls"),
+                *calls("slow-calls", "slow-queries", "short-jobs"),
             ],
-            "benchmarks/results/slow-calls.md": calls("slow-calls-many", "slow-calls-processes"),
+            "benchmarks/results/slow-calls.md": calls(
+                "slow-calls-200", "slow-calls-many", "slow-calls-processes"
+            ),
             "benchmarks/results/ordinary.md": traffic(
                 "ordinary-mysql", "ordinary-sqlite", "limits-10"
             ),
