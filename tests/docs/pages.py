@@ -12,6 +12,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 TUTORIAL = "docs/tutorial/first-job.md"
+# Guides that build a program in stages. Their tests paste them into a project of their own.
+PROGRAMS = {f"docs/how-to/{name}.md" for name in ("heavy-jobs", "slow-apis", "tenants", "webhooks")}
 
 FENCE = re.compile(r"^( *)```([^\n`]*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 HEADING = re.compile(r"^(#{1,4}) (.+)$", re.MULTILINE)
@@ -39,10 +41,10 @@ class Block:
 class Page:
     """One Markdown file."""
 
-    def __init__(self, path):
+    def __init__(self, path, text=None):
         self.path = path
         self.name = path.relative_to(ROOT).as_posix()
-        self.text = path.read_text(encoding="utf-8")
+        self.text = text or path.read_text(encoding="utf-8")
         self.prose = FENCE.sub("", self.text)
 
     def __repr__(self):
@@ -62,6 +64,21 @@ class Page:
     def of(self, *languages):
         """Return the blocks in these languages."""
         return [block for block in self.blocks if block.language in languages]
+
+    @property
+    def stages(self):
+        """The blocks under each `##` heading, by its text. Those above the first are under ""."""
+        # Comments in blocks look like headings.
+        text = FENCE.sub(lambda match: "\n" * match[0].count("\n"), self.text)
+        starts = {"": 0}
+        for number, line in enumerate(text.split("\n"), 1):
+            if line.startswith("## "):
+                starts[line.removeprefix("## ")] = number
+        stages = {heading: [] for heading in starts}
+        for block in self.blocks:
+            above = [heading for heading, start in starts.items() if start < block.line]
+            stages[above[-1]].append(block)
+        return stages
 
     @property
     def headings(self):

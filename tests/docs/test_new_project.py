@@ -15,8 +15,8 @@ from django.test import SimpleTestCase, tag
 
 from tests.support.processes import alone, environment, finish, spawn
 
-from .pages import TUTORIAL, page, pages
-from .play import ALTERNATIVE, FLAGS, PYTEST, QUOTED, SHOWN_ONLY
+from .pages import PROGRAMS, TUTORIAL, page, pages
+from .play import ALTERNATIVE, FLAGS, PYTEST, SHOWN_ONLY
 
 PRINT_MAIL = """
 if "MAILERS" not in globals():
@@ -70,7 +70,8 @@ def guides():
     lists = page("docs/README.md").text.partition("\n## ")[2]
     names = dict.fromkeys(re.findall(r"\((how-to/[\w-]+\.md)\)", lists))
     # The bridge is for a project that has a Celery application.
-    return [page(f"docs/{name}") for name in names if "celery-bridge" not in name]
+    paths = [f"docs/{name}" for name in names if "celery-bridge" not in name]
+    return [page(path) for path in paths if path not in PROGRAMS]
 
 
 def additions():
@@ -79,7 +80,7 @@ def additions():
         block
         for guide in guides()
         for block in guide.of("python")
-        if not {ALTERNATIVE, PYTEST, QUOTED, SHOWN_ONLY} & {*block.marks}
+        if not {ALTERNATIVE, PYTEST, SHOWN_ONLY} & {*block.marks}
     ]
 
 

@@ -6,7 +6,7 @@ import re
 from django.contrib.auth import get_user_model
 from django.test import SimpleTestCase, TestCase, tag
 
-from .pages import TUTORIAL, pages
+from .pages import PROGRAMS, TUTORIAL, pages
 from .play import SHOWN_ONLY, Play
 
 # A statement as it is typed into a shell.
@@ -33,7 +33,7 @@ def method(page):
 
 for _page in pages():
     # The tutorial needs a project of its own, which `test_new_project` gives it.
-    if _page.of("python", "pycon") and _page.name != TUTORIAL:
+    if _page.of("python", "pycon") and _page.name not in {TUTORIAL, *PROGRAMS}:
         _name = _page.name.removesuffix(".md").replace("/", "_").replace("-", "_").lower()
         setattr(SnippetTests, f"test_{_name}", method(_page))
 
