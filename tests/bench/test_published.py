@@ -13,7 +13,7 @@ if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
 from benchmarks import ordinary, realistic, rounds, slow_calls, summary
-from benchmarks.handlers.setups import AIMS, SETUPS
+from benchmarks.handlers.setups import SETUPS
 
 OURS = "django-nobroker"
 
@@ -30,18 +30,11 @@ def two_digits(value):
     return f"{float(f'{value:.2g}'):,g}"
 
 
-def beside_best_peer(figures, ours, best):
-    """Return our figure, and a remark with the best one of another package."""
-    peer = best((name for name in figures if not name.startswith(OURS)), key=figures.get)
-    return two_digits(figures[ours]), f"({peer}: {two_digits(figures[peer])})"
-
-
-def server_time(name):
-    times = {
+def server_times(name):
+    return {
         queue: median(server for server, _workers in scenes[ordinary.TRICKLE])
         for queue, scenes in stored(name)["queues"].items()
     }
-    return beside_best_peer(times, OURS, min)
 
 
 def beside_best_celery(workload, aim):
@@ -54,74 +47,45 @@ def beside_best_celery(workload, aim):
     return [[result[name] for result in results] for name in (ours, best)]
 
 
-def comparison(workload, aim, key, write=rounds.number):
-    medians = (median(run[key] for run in runs) for runs in beside_best_celery(workload, aim))
-    return "{} (Celery: {})".format(*map(write, medians))
-
-
-def thousand_calls(key, summarize):
-    results = stored("slow-calls")["slots"]["1000"]
-    figures = {name: summarize(result[name][key] for result in results) for name in results[0]}
-    return beside_best_peer(figures, OURS, min)
-
-
-def no_op_rate(database):
-    results = stored("published")["rounds"]
-    names = [name for name in results[0] if name.endswith(f"@{database}")]
-    rates = {name.partition("@")[0]: rate(results, name) for name in names}
-    return beside_best_peer(rates, f"{OURS}-tasks", max)
+def overlap(ours, theirs):
+    return min(ours) <= max(theirs) and min(theirs) <= max(ours)
 
 
 class ReadmeTests(SimpleTestCase):
     def setUp(self):
-        blocks = page("README.md").section("Limits and performance").split("\n\n")
-        (self.header, *self.comparisons), (_header, *self.rows) = (
-            [line[2:-2].split(" | ") for line in block.splitlines() if line[:2] == "| "]
-            for block in blocks
-            if block.startswith("|")
-        )
+        self.text = " ".join(page("README.md").section("Speed").split())
 
-    def test_each_comparison_is_with_celerys_fastest_setup_for_the_same_aim(self):
-        expected = [
-            [
-                comparison("orm", aim, "drain"),
-                comparison("cpu", aim, "drain"),
-                comparison("orm", aim, "repeats", "{:g}".format),
-            ]
-            for aim in AIMS
-        ]
-        self.assertEqual([cells for _options, *cells in self.comparisons], expected)
+    def test_short_jobs_tie_with_celerys_fastest_setup_for_the_defaults(self):
+        ours, celery = (
+            [run["drain"] for run in runs] for runs in beside_best_celery("orm", "Defaults")
+        )
+        self.assertIn(f"about {two_digits(median(ours))} short database jobs a second", self.text)
+        self.assertTrue(overlap(ours, celery))
 
     def test_comparison_has_at_least_seven_rounds(self):
         for results in stored("realistic")["workloads"].values():
             self.assertGreaterEqual(len(results), 7)
 
-    def test_each_result_is_a_stored_one(self):
-        expected = [
-            "{} ms {}, or {} ms with a concurrency limit {}".format(
-                *server_time("ordinary"), *server_time("limits-4")
-            ),
-            "{} {}, on {} connections {}".format(
-                *thousand_calls("seconds", median), *thousand_calls("connections", max)
-            ),
-            "{} on PostgreSQL {}, {} on MariaDB {}, {} on SQLite {}".format(
-                *no_op_rate("postgresql"), *no_op_rate("mysql"), *no_op_rate("sqlite")
-            ),
-        ]
-        self.assertEqual([result for _what, result in self.rows], expected)
+    def test_slow_calls_tie_with_celery(self):
+        results = stored("slow-calls")["slots"]["1000"]
+        ours, celery = (
+            [result[name]["seconds"] for result in results] for name in (OURS, "Celery")
+        )
+        connections = max(result[OURS]["connections"] for result in results)
+        expected = f"in {two_digits(median(ours))} seconds on {connections:g} connections"
+        self.assertIn(expected, self.text)
+        self.assertTrue(overlap(ours, celery))
+
+    def test_server_time_is_beside_that_of_the_best_peer(self):
+        times = server_times("ordinary")
+        peer = min((name for name in times if not name.startswith(OURS)), key=times.get)
+        ours, theirs = two_digits(times[OURS]), two_digits(times[peer])
+        self.assertIn(f"{ours} ms of CPU time, against {theirs} ms with {peer}.", self.text)
 
     def test_version_is_the_one_that_was_measured(self):
-        traffic, calls, no_ops = (what for what, _result in self.rows)
-        labels = {
-            "realistic": self.header[0],
-            "ordinary": traffic,
-            "limits-4": traffic,
-            "slow-calls": calls,
-            "published": no_ops,
-        }
-        for name, label in labels.items():
+        for name in ("realistic", "ordinary", "slow-calls"):
             with self.subTest(name):
-                self.assertIn(stored(name)["packages"][OURS], label)
+                self.assertIn(stored(name)["packages"][OURS], self.text)
 
 
 class ManualTests(SimpleTestCase):
