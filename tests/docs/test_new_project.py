@@ -28,6 +28,31 @@ from mysite.views import sign_up
 
 sign_up(RequestFactory().post("/", {"name": "ann", "email": "ann@example.org"}))
 """
+SECOND_DATABASE = """
+DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "other.sqlite3"}
+TASKS["other"] = {**TASKS["default"], "OPTIONS": {"DATABASE": "other"}}
+"""
+TWO_DATABASES_TEST = """
+from django.test import TestCase
+from django_nobroker import Queue
+from django_nobroker.testing import advance, run_due
+
+
+class Tests(TestCase):
+    databases = {"default", "other"}
+
+    def test_advance(self):
+        seen = []
+        for alias in self.databases:
+            Queue(using=alias).enqueue(alias, delay=3600)
+            Queue(using=alias).enqueue(f"later in {alias}", delay=7200)
+        advance(3600, using="other")
+        run_due(handler=lambda job: seen.append(job.payload))
+        self.assertEqual(seen, ["other"])
+        advance(3600)
+        run_due(handler=lambda job: seen.append(job.payload))
+        self.assertEqual(seen, ["other", "default", "later in other"])
+"""
 FAILING_SCHEDULE = """
 NOBROKER = {"PERIODIC": {"bad": {"task": "shop.tasks.send_invoice", "args": [-1], "every": 1}}}
 """
@@ -57,11 +82,6 @@ from django.test import Client
 client = Client(SERVER_NAME="localhost")
 assert b'name="first_name"' in client.get("/").content
 assert b"Thank you" in client.post("/", %r).content
-"""
-NIGHTLY_REPORT = """
-NOBROKER["PERIODIC"]["nightly-report"] = {
-    "task": "shop.tasks.send_invoice", "args": [17], "cron": "0 3 * * *"
-}
 """
 
 
@@ -235,14 +255,18 @@ class NewProjectTests(ProjectTestCase):
         self.assertIn("To: ann@example.org", output)
         self.assertNotIn("WARNING", output)
 
+    def test_advance_covers_each_job_database(self):
+        self.append("mysite.settings", SECOND_DATABASE)
+        self.append("shop.tests", TWO_DATABASES_TEST)
+        self.assertIn("Found 1 test", self.manage("test"))
+
     @skipUnless(find_spec("pytest_django"), "needs pytest-django")
     def test_guide_passes_under_pytest(self):
         guide = page("docs/how-to/test.md")
         self.append("mysite.settings", FAILING_SCHEDULE)
-        self.append("mysite.settings", NIGHTLY_REPORT)
         self.append("shop.__init__", "")
         for block in guide.of("python"):
             if ALTERNATIVE not in block.marks:
                 self.append(block.file, block.text)
         (self.root / "pytest.ini").write_text(guide.of("ini")[0].text)
-        self.assertIn("3 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))
+        self.assertIn("4 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))

@@ -67,6 +67,20 @@ class WarningTests(TestCase):
             with self.warns("Set max_delay to 3600"):
                 Queue(backoff=backoff).enqueue(1)
 
+    def test_unused_last_wait_warns_once(self):
+        self.addCleanup(vars(sample).clear)
+        waits, advice = [5, 300, 1800], "Set max_attempts to 4"
+        for attempts in (2, 3):
+            with self.warns(advice):
+                policy(backoff=waits, max_attempts=attempts)
+        with self.warns(advice):
+            task(max_attempts=3)(policy(backoff=waits)(sample))
+        vars(sample).clear()
+        with self.warns(advice):
+            task(timeout=5)(policy(backoff=waits, max_attempts=3)(sample))
+        with self.warns(advice):
+            Queue(backoff=waits, max_attempts=3)
+
     def test_overruled_retry_on_warns(self):
         with self.warns("ConnectionError is in retry_on"):
             policy(retry_on=(KeyError, ConnectionError), dead_on=OSError)
@@ -76,6 +90,8 @@ class WarningTests(TestCase):
             policy(backoff={"base": 300})
             policy(backoff={"base": 60, "max_delay": 0})
             policy(backoff=OwnBackoff(base=3600))
+            policy(backoff=[5, 3600], max_attempts=3)
+            policy(backoff=[5, 3600], max_attempts=1)
             policy(dead_on=BaseException)
             policy(retry_on=OSError, dead_on=FileNotFoundError)
             policy(retry_on=(OSError, KeyError), dead_on=KeyError)
@@ -120,6 +136,11 @@ class CheckTests(SimpleTestCase):
         project, queue = self.said(NOBROKER={**cut, "QUEUES": {"a": {}, "b": cut}})
         self.assertIn("NOBROKER['BACKOFF'] has a base of 600", project)
         self.assertIn("['b']['BACKOFF']", queue)
+
+    def test_unused_last_wait_is_reported_where_it_is_set(self):
+        queues = {"a": {"MAX_ATTEMPTS": 2}, "b": {"BACKOFF": [1, 2, 3], "MAX_ATTEMPTS": 3}}
+        [queue] = self.said(NOBROKER={"BACKOFF": [5, 300], "QUEUES": queues})
+        self.assertRegex(queue, r"\['b'\]\['BACKOFF'\] is never used.*Set MAX_ATTEMPTS to 4")
 
     def test_keep_dead_that_looks_like_days_is_reported_where_it_is_set(self):
         queues = {"a": {}, "b": {"KEEP_DEAD": 365}}

@@ -10,6 +10,7 @@ import django
 
 import django_nobroker as nobroker
 from django_nobroker import BackoffPolicy, Batch, Job, Limit, Queue, Rate, Unique, task
+from django_nobroker.exceptions import JobTimeout, MessageTimeout
 
 FILE = "objects.pickle"
 # Older task frameworks can't pickle a task.
@@ -43,9 +44,11 @@ def samples():
         "batch's progress": batch.progress(),
         "CompactionResult": nobroker.CompactionResult(1, 20, 10),
         "Job": job,
+        "JobTimeout": JobTimeout("why"),
         "leased job": Queue("leased").lease_one(),
         "query set": Job.objects.filter(pk=job.pk),
         "Limit": Limit(2, key="erp"),
+        "MessageTimeout": MessageTimeout("why"),
         "Queue": queue,
         "queue's options": queue.options,
         "QueueStats": queue.stats(),

@@ -114,6 +114,11 @@ class PolicyCheckTests(SimpleTestCase):
         ):
             self.assertEqual(self.check(gate, "id"), "")
 
+    def test_more_waits_than_the_queues_attempts_are_reported(self):
+        self.assertRegex(self.check("backoff=[60] * 21"), "W012.*Set max_attempts to 22")
+        self.assertEqual(self.check("backoff=[60] * 20"), "")
+        self.assertEqual(self.check("backoff=[60] * 21, max_attempts=22"), "")
+
     def test_unusable_hook_is_reported(self):
         self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")
         self.assertRegex(self.check("on_dead=print"), "E052.*Decorate the function with @task")

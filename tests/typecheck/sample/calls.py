@@ -31,7 +31,7 @@ from django_nobroker import (
     wait,
 )
 from django_nobroker.admin import RelatedJobsMixin
-from django_nobroker.testing import JobAssertions, enqueued, run_due, run_interrupted
+from django_nobroker.testing import JobAssertions, advance, enqueued, run_due, run_interrupted
 
 from .tasks import add, book, fetch, import_rows, record, remind, reusable, send_welcome, sync
 
@@ -108,6 +108,7 @@ def use_a_queue(user: User) -> None:
         assert_type(queue.cancel(id=job.id, terminate=True), bool)
         assert_type(queue.compact().describe(), str)
     Queue("emails", backoff={"base": 5})
+    Queue("emails", backoff=(5, 0.5, timedelta(hours=1)))
 
 
 async def use_a_queue_from_async_code() -> None:
@@ -189,4 +190,6 @@ class WelcomeTests(JobAssertions, TestCase):
         self.assertEnqueued("emails", {"a": 1})
         assert_type(enqueued(send_welcome, state="done"), list[Job])
         assert_type(run_due(ignore_rates=True, skip_delays=True, time_out=True), WorkerStats)
+        advance(timedelta(days=3))
+        advance(60, using="default")
         assert_type(run_interrupted("emails", record), WorkerStats)

@@ -15,7 +15,9 @@ from django_nobroker import (
     BackoffPolicy,
     Batch,
     Job,
+    JobTimeout,
     Limit,
+    MessageTimeout,
     Queue,
     Rate,
     Reject,
@@ -82,6 +84,13 @@ def push(shop_id: int) -> None:
 @task(ordered="account:{account_id}")
 @policy(backoff={"base": 0})
 def book(account_id: int) -> None: ...
+
+
+WAITS = [5, 300, 1800]
+
+
+@task(backoff=WAITS, dead_on=(JobTimeout, MessageTimeout))
+def deliver() -> None: ...
 
 
 @django_task(queue_name="emails")
