@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import time
+from contextlib import suppress
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import Group, Permission
@@ -11,10 +12,12 @@ from django.core.cache import cache
 from django.db import connections, transaction
 
 from django_nobroker import Job, Limit, Snooze, send, task
+from django_nobroker.log import running_claim
 from tests.concurrency import scene
 from tests.support.sessions import end_own_session
 
 from . import parts
+from .celery import app
 
 logger = logging.getLogger("shop")
 
@@ -133,6 +136,28 @@ def remembers(context):
 
 
 @ordinary()
+def catches_errors(context):
+    job = context.job
+    for name in "ab":
+        with suppress(Exception):
+            job.remember(name, pay, job, name)
+            Group.objects.get_or_create(name=f"answer {job.pk} {name}")
+
+
+@app.task(ignore_result=True)
+def celery_task():
+    work(running_claim().job)
+
+
+@ordinary()
+def sends_to_celery(context):
+    if parts.has("celery"):
+        with transaction.atomic():
+            celery_task.delay()
+            celery_task.delay()
+
+
+@ordinary()
 def snoozes(context):
     work(context.job)
     if not context.job.snoozes:
@@ -175,3 +200,17 @@ async def fails_once(context):
 async def streams(context):
     async for _ in rows().aiterator():
         await awork(context.job)
+
+
+@ordinary()
+async def tracks(context):
+    await parts.tracker.track(context.job.pk)
+
+
+@task
+def mails(wave):
+    """Runs until it is stopped."""
+    scene.mark("mailed", wave)
+    while True:
+        Group.objects.exists()
+        time.sleep(0.01)

@@ -10,10 +10,12 @@ WORKERS = {
     "shared": ("--concurrency", 12, "--shared-connections", 2),
 }
 # In a deploy, the worker is stopped during a remembered call. In a cut, each call ends the session
-# of its job.
+# of its job. A further event, "cancel", stops a mailing whose jobs wait for shared connections.
 EVENTS = ("calm", "deploy", "cut")
 
-USUAL = frozenset({"replica", "log_table", "database_cache", "tenant", "wrapper", "other_app"})
+USUAL = frozenset(
+    {"replica", "log_table", "database_cache", "tenant", "wrapper", "other_app", "celery"}
+)
 SITES = {
     "usual": USUAL,
     "pool": USUAL | {"pool"},
@@ -44,10 +46,11 @@ def _cases(sites, workers, events):
 CASES = {
     "postgresql": [
         *_cases(["usual"], WORKERS, EVENTS),
+        Case("usual", "shared", "cancel"),
         Case("pool", "threads", "cut"),
         Case("pool", "shared", "deploy"),
         *_cases([site for site in SITES if site != "usual"], ["shared"], ["cut"]),
     ],
-    "mysql": [*_cases(["usual"], ["shared"], EVENTS), Case("usual", "threads", "cut")],
+    "mysql": [*_cases(["usual"], ["shared"], [*EVENTS, "cancel"]), Case("usual", "threads", "cut")],
     "sqlite": _cases(["usual"], ["plain", "threads"], ["deploy"]),
 }

@@ -1,12 +1,16 @@
-"""The router, log handler, middleware and receivers of a site, as projects write them."""
+"""The router, log handler, middleware, client and receivers of a site, as projects write them."""
 
+import asyncio
 import logging
 import random
+import socket
 from contextlib import contextmanager
 
 from django.apps import apps
 from django.conf import settings
 from django.db import connection
+
+from tests.concurrency import scene
 
 SET_TENANT = {"postgresql": "SET app.tenant = '{}'", "mysql": "SET @tenant = '{}'"}
 GET_TENANT = {"postgresql": "SELECT current_setting('app.tenant', true)", "mysql": "SELECT @tenant"}
@@ -81,3 +85,35 @@ def time_query(execute, *args):
 def set_up_session(connection, **kwargs):
     with connection.cursor() as cursor:
         cursor.execute("SET statement_timeout = '5min'")
+
+
+class Tracker:
+    """An async client that jobs share. It sends its events when it is closed, on their loop."""
+
+    def __init__(self):
+        self.events = []
+        self.connecting = None
+
+    async def track(self, event):
+        if self.connecting is None:
+            own_end, self.server = socket.socketpair()
+            self.connecting = asyncio.create_task(asyncio.open_connection(sock=own_end))
+        await asyncio.shield(self.connecting)
+        self.events.append(event)
+
+    async def aclose(self):
+        if self.connecting is None:
+            return
+        _, writer = await self.connecting
+        writer.close()
+        await writer.wait_closed()
+        self.server.close()
+        for event in self.events:
+            scene.mark("tracked", event)
+
+
+tracker = Tracker()
+
+
+async def close_tracker(**kwargs):
+    await tracker.aclose()

@@ -48,6 +48,9 @@ if "django_tenants" in PARTS:
     DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
     NOBROKER["MIDDLEWARE"].append("tests.furnished.parts.SchemaMiddleware")
 
+if "celery" in PARTS:
+    NOBROKER["CELERY_APP"] = "tests.furnished.celery.app"
+
 if "other_app" in PARTS:
     INSTALLED_APPS.append("tests.furnished.other_app")
 

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import time
 from collections import Counter
 
 from django.contrib.auth.models import Group
@@ -18,6 +19,7 @@ from tests.support.statements import execute
 from . import jobs, matrix
 
 RELIEF = "One more is opened"
+COPIES = 4
 
 
 class SiteTests(WorkerTestCase):
@@ -55,10 +57,13 @@ class SiteTests(WorkerTestCase):
 
     def check(self, case):
         self.furnish(case)
-        # Consecutive IDs, so that each task runs with and without a tenant.
-        for task in jobs.JOBS:
-            task.enqueue_many([((), {})] * 4)
-        worker = self.start_worker(*matrix.WORKERS[case.worker])
+        if case.event == "cancel":
+            worker = self.start_worker(*matrix.WORKERS[case.worker])
+            self.cancel_mailing(worker)
+            self.enqueue_jobs()
+        else:
+            self.enqueue_jobs()
+            worker = self.start_worker(*matrix.WORKERS[case.worker])
         if case.event == "deploy":
             self.wait_for_mark("paid")
             worker.send(signal.SIGTERM)
@@ -69,10 +74,29 @@ class SiteTests(WorkerTestCase):
         self.mark("answer")
         self.wait_for_jobs(worker)
         self.assertEqual(self.marks("broken"), [])
-        self.assertEqual(list(self.states()), ["done"], self.everything_said())
+        states = {job.state for job in Job.objects.exclude(task=jobs.mails.module_path)}
+        self.assertEqual(states, {"done"}, self.everything_said())
+        self.assertNotIn("second", self.marks("mailed"))
+        self.assertEqual(Group.objects.filter(name__startswith="answer").count(), 2 * COPIES)
         self.assertEqual([call for call, n in Counter(self.marks("paid")).items() if n > 1], [])
         self.assertFalse("\n".join(self.unplanned_failures(case)))
         self.assert_exits_when_asked(worker)
+        self.assertEqual(len(set(self.marks("tracked"))), COPIES, self.everything_said())
+
+    def enqueue_jobs(self):
+        # Consecutive IDs, so that each task runs with and without a tenant.
+        for task in jobs.JOBS:
+            task.enqueue_many([((), {})] * COPIES)
+
+    def cancel_mailing(self, worker):
+        """Fill the line for connections, and cancel those jobs and more that are held back."""
+        jobs.mails.enqueue_many([(("first",), {})] * 6)
+        self.wait_until_said(worker, "Other jobs are waiting for one")
+        jobs.mails.enqueue_many([(("second",), {})] * 4)
+        self.wait_for_states(leased=10)
+        # Nothing shows that the new jobs have got their threads.
+        time.sleep(0.5)
+        Job.objects.all().cancel(terminate=True)
 
     def wait_for_jobs(self, worker):
         def count_unfinished():
@@ -86,6 +110,7 @@ class SiteTests(WorkerTestCase):
 
     def unplanned_failures(self, case):
         failures = Attempt.objects.exclude(error_class__contains="PlannedFailure")
+        failures = failures.exclude(job__task=jobs.mails.module_path)
         # A job whose tenant is lost with its session must fail.
         may_lose_tenant = case.event == "cut" and "tenant" in self.parts
         return [
