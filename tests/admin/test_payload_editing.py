@@ -5,7 +5,7 @@ from unittest import mock
 from django.contrib.admin.models import LogEntry
 from django.test import TestCase, tag
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Queue, send, transitions
 from django_nobroker.admin.detail import payload_editing
 from django_nobroker.models import Job
 from tests.support.admin.jobs import SCRIPT, fail, page
@@ -89,6 +89,14 @@ class PayloadEditingTests(TestCase):
     def test_replaced_secret_stays_hidden_in_errors(self):
         self.post(self.form(), payload='{"password": "new"}', save="yes")
         self.assertNotContains(self.client.get(page(self.job)), "canary")
+
+    def test_confirmation_shows_the_secrets_in_messages_only_with_the_unmask_permission(self):
+        send(self.job, "login", {"token": "hunter2"})
+        shown = self.post(self.form())
+        self.assertContains(shown, "login: arrived")
+        self.assertNotContains(shown, "hunter2")
+        self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="root"))
+        self.assertContains(self.post(self.form()), "hunter2")
 
     def test_edit_with_the_unmask_permission_logs_no_secrets(self):
         self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="root"))

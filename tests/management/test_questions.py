@@ -11,6 +11,7 @@ from django_nobroker import Batch, Queue
 from django_nobroker.clock import Ahead
 from django_nobroker.management import base, verbs
 from django_nobroker.models import Format, Job
+from django_nobroker.transitions import operate
 from tests.support.commands import VerbCase, nobroker
 
 TAGS = ["pages"]
@@ -58,6 +59,10 @@ class QuestionTests(VerbCase):
 
     def test_large_change_is_made_in_parts(self):
         with mock.patch.object(base, "IDS_PER_QUERY", 1):
+            self.assertIn("2 jobs cancelled", self.check("cancel -q mail", "ready"))
+
+    def test_question_counts_the_jobs_of_all_pages(self):
+        with mock.patch.multiple(operate, CHUNK=1, READ_AHEAD=1):
             self.assertIn("2 jobs cancelled", self.check("cancel -q mail", "ready"))
 
     def check(self, command, state):

@@ -6,11 +6,12 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import Queue, Reject, Retry, Snooze, policy
+from django_nobroker import LeaseLost, Queue, Reject, Retry, Snooze, policy
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker.execution import atomic
 from tests.support.work import Quiet, elsewhere, fresh, states, work
+from tests.support.workbench import Bench, attempt
 
 TAGS = ["driver", "locks", "writes"]
 
@@ -89,6 +90,18 @@ class AtomicMixin(Quiet):
         self.assertEqual((states(job), groups()), (["ready"], set()))
         self.assertIn("must not settle its own job", fresh(job).last_error)
 
+    def test_handler_does_not_start_without_its_lease_under_repeatable_read(self):
+        job = Queue().enqueue(1)
+        handler = mock.Mock()
+        bench = Bench(policy(atomic=True)(lambda job: handler()))
+        [claimed] = bench.claimer.claim()
+        Queue().cancel(job)
+        dialect = type(settle.sql.dialect(connection))
+        with mock.patch.object(dialect, "has_one_snapshot", return_value=True):
+            self.assertIsInstance(attempt(claimed), LeaseLost)
+        handler.assert_not_called()
+        self.assertTrue(claimed.job.lease_lost)
+
     def test_dead_on_takes_precedence_over_conflict_retry(self):
         @policy(atomic=True, dead_on=OperationalError)
         def handler(job):
@@ -114,8 +127,8 @@ class AtomicMixin(Quiet):
     def test_the_history_of_a_failure_is_kept(self):
         job = Queue().enqueue(["a", "fail"])
         work(make, max_jobs=1)
-        [attempt] = fresh(job).failed_attempts.all()
-        self.assertEqual(attempt.error_class, "builtins.ValueError")
+        [failed] = fresh(job).failed_attempts.all()
+        self.assertEqual(failed.error_class, "builtins.ValueError")
 
     def test_a_conflict_gives_the_attempt_back(self):
         failures = [OperationalError("conflict")] * 2

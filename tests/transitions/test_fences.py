@@ -1,0 +1,185 @@
+"""Fences and row locks, for each shape of a batch.
+
+The dialects send different statements for one row, for rows that differ only in their IDs, and for
+rows that differ in their fences or values.
+"""
+
+from django.db import transaction
+from django.test import TransactionTestCase
+
+from django_nobroker import Queue
+from django_nobroker.models import Attempt, Job
+from django_nobroker.transitions import settle
+from django_nobroker.values.failures import Failure
+from tests.support.dialects import needs_own_sql
+from tests.support.elsewhere import Elsewhere, elsewhere
+from tests.support.locks import let_block, needs_row_locks, unlocked_ids
+from tests.support.rows import HOUR, alter
+
+# The fence of each job, and a number from which its values are made.
+SHAPES = {
+    "one row": [(3, 1)],
+    "alike rows": [(3, 1), (3, 1), (3, 1)],
+    "unlike fences": [(1, 1), (3, 1), (5, 1)],
+    "unlike values": [(3, 1), (3, 1), (3, 2)],
+    "unlike fences and values": [(3, 3), (5, 1), (1, 2)],
+}
+
+
+def leased(shape):
+    """Replace all jobs with leased ones of this shape. The payload of each is its number."""
+    Attempt.objects.all().delete()
+    Job.objects.all().delete()
+    Queue().enqueue_many([number for _, number in shape])
+    jobs = Queue().lease(len(shape))
+    # In reverse, so that PostgreSQL doesn't store the rows in the order of their IDs.
+    for job, (fence, _) in reversed(list(zip(jobs, shape, strict=True))):
+        alter(job, fence=fence)
+        job.fence = job.held_fence = fence
+    return jobs
+
+
+def lease_to_another_worker(job):
+    alter(job, fence=job.lease_fence + 2, leased_by="another")
+
+
+def ids(jobs):
+    return {job.id for job in jobs}
+
+
+def rows():
+    return {row["id"]: row for row in Job.objects.values()}
+
+
+def hours(start, end):
+    return round((end - start).total_seconds() / HOUR)
+
+
+def ack(jobs, skip_locked=False):
+    outcomes = [settle.acked(job, str(job.payload)) for job in jobs]
+    return settle.apply("default", outcomes, skip_locked=skip_locked)
+
+
+def nack(jobs, skip_locked=False):
+    outcomes = [settle.nacked(job, Failure.of("no"), job.payload * HOUR) for job in jobs]
+    return settle.apply("default", outcomes, skip_locked=skip_locked)
+
+
+def extend(jobs, skip_locked=False):
+    leases = [(job, float(job.payload * HOUR)) for job in jobs]
+    return settle.extend("default", leases, wait=not skip_locked)
+
+
+def ack_and_release(jobs, skip_locked=False):
+    *others, last = jobs
+    outcomes = [settle.acked(last), *map(settle.released, others)]
+    return settle.apply("default", outcomes, skip_locked=skip_locked)
+
+
+class ShapeTestCase(TransactionTestCase):
+    def for_each_shape(self, check, *args):
+        for name, shape in SHAPES.items():
+            with self.subTest(name, args=args):
+                check(leased(shape), *args)
+
+
+class FenceTests(ShapeTestCase):
+    def check_move(self, move, state, number_in):
+        """Check that a move gives each held job its own number, and leaves a lost job alone."""
+
+        def check(jobs, lost_at, skip_locked):
+            lost = jobs[lost_at]
+            for job in lost:
+                lease_to_another_worker(job)
+            before = rows()
+            self.assertEqual(move(jobs, skip_locked), ids(jobs) - ids(lost))
+            after = rows()
+            for job in jobs:
+                row = after[job.id]
+                if job in lost:
+                    self.assertEqual(row, before[job.id])
+                else:
+                    self.assertEqual((row["state"], number_in(row)), (state, job.payload))
+                    self.assertEqual(row["fence"], job.lease_fence + (state != "leased"))
+
+        none, first, last = slice(0), slice(1), slice(-1, None)
+        for lost_at, skip_locked in ((none, False), (first, False), (last, True)):
+            self.for_each_shape(check, lost_at, skip_locked)
+
+    def test_ack_stores_the_result_of_each_held_job(self):
+        self.check_move(ack, "done", lambda row: int(row["result"]))
+
+    def test_nack_stores_the_delay_of_each_held_job(self):
+        self.check_move(nack, "ready", lambda row: hours(row["created_at"], row["available_at"]))
+
+    def test_renewal_stores_the_deadline_of_each_held_job(self):
+        self.check_move(
+            extend, "leased", lambda row: hours(row["created_at"], row["lease_expires_at"])
+        )
+
+    def test_each_failure_is_recorded_with_its_own_job_and_fence(self):
+        lost, *held = jobs = leased(SHAPES["unlike fences and values"])
+        lease_to_another_worker(lost)
+        outcomes = [settle.nacked(job, Failure.of(f"error {job.id}"), 0) for job in jobs]
+        settle.apply("default", outcomes)
+        expected = [(job.id, job.lease_fence, f"error {job.id}") for job in held]
+        self.assertCountEqual(Attempt.objects.values_list("job", "fence", "message"), expected)
+        errors = Job.objects.filter(state="ready").values_list("pk", "last_error")
+        self.assertEqual(dict(errors), {job.id: f"error {job.id}" for job in held})
+
+    def test_only_jobs_with_their_own_fence_are_held_and_can_be_locked(self):
+        def check(jobs):
+            lost, *held = jobs
+            lease_to_another_worker(lost)
+            self.assertEqual(settle.still_held("default", jobs), ids(held))
+            with transaction.atomic():
+                self.assertEqual([job for job in jobs if settle.lock("default", job)], held)
+
+        self.for_each_shape(check)
+
+
+@needs_row_locks
+class RaceTests(ShapeTestCase):
+    """Another transaction has locked the first row of a batch."""
+
+    def test_batch_checks_its_fences_after_the_wait(self):
+        def check(jobs, move, commits):
+            first, *others = jobs
+            with transaction.atomic():
+                Queue().cancel(first)
+                batch = Elsewhere(move, jobs)
+                let_block(batch)
+                transaction.set_rollback(not commits)
+            self.assertEqual(batch.answer(), ids(others if commits else jobs))
+            self.assertEqual(rows()[first.id]["state"] == "cancelled", commits)
+
+        self.for_each_shape(check, ack, True)
+        self.for_each_shape(check, extend, False)
+
+    def test_waiting_batch_has_locked_no_later_row(self):
+        """Otherwise, two batches could deadlock."""
+
+        def check(jobs, move):
+            first, *others = jobs
+            with transaction.atomic():
+                settle.lock("default", first)
+                batch = Elsewhere(move, jobs[::-1])
+                let_block(batch)
+                self.assertEqual(unlocked_ids(), ids(others))
+            self.assertEqual(batch.answer(), ids(jobs))
+
+        self.for_each_shape(check, ack)
+        check(leased(SHAPES["alike rows"]), lambda jobs: ack_and_release(jobs[::-1]))
+
+    @needs_own_sql
+    def test_batch_that_skips_locked_rows_changes_the_others(self):
+        def check(jobs, move):
+            first, *others = jobs
+            before = rows()[first.id]
+            with transaction.atomic():
+                settle.lock("default", first)
+                self.assertEqual(elsewhere(move, jobs, skip_locked=True), ids(others))
+            self.assertEqual(rows()[first.id], before)
+
+        self.for_each_shape(check, extend)
+        self.for_each_shape(check, ack_and_release)
