@@ -53,7 +53,9 @@ class WaitingTests(TestCase):
         Queue("unserved").enqueue(1)
         self.assertEqual(whys(job), [WaitReason.NEXT])
         Queue("reports").enqueue(1)
-        [reason] = reasons.reasons(job, Job.objects.values_list(Now(), flat=True)[0])
+        now = Job.objects.values_list(Now(), flat=True)[0]
+        [obstacle] = reasons.obstacles(job, now)
+        reason = reasons.explain(job, obstacle, now)
         self.assertIn("first serves reports, where", reason)
         transitions.pause("default", "reports")
         self.assertEqual(whys(job), [WaitReason.NEXT])
@@ -84,7 +86,8 @@ class WaitingTests(TestCase):
                 alter(waiting, lease_losses=losses, attempts=losses)
                 self.assertEqual(whys(waiting), [why])
         row = Job.objects.annotate(now=Now()).get(pk=waiting.pk)
-        self.assertIn("start another worker process", reasons.reasons(row, row.now)[0])
+        first = reasons.obstacles(row, row.now)[0]
+        self.assertIn("start another worker process", reasons.explain(row, first, row.now))
 
     def test_count_of_jobs_ahead_is_capped(self):
         self.queue.enqueue_many(range(reasons.MOST_AHEAD + 20))

@@ -63,6 +63,8 @@ class Wait:
     ahead: int = 0
     # For BLOCKED and TASK_HELD, the whole explanation; for MESSAGE and OTHER_QUEUES, the names.
     detail: str = ""
+    # For BLOCKED, the explanation in parts.
+    blockage: gates.Blockage | None = None
 
 
 def obstacles(job: Job, now: datetime) -> list[Wait]:
@@ -135,8 +137,10 @@ def _awaited(job: Job, now: datetime) -> list[Wait]:
 
 
 def _gate(job: Job, now: datetime) -> list[Wait]:
-    detail = gates.why_blocked(job, now) if job.is_blocked else ""
-    return [Wait(WaitReason.BLOCKED, detail=detail)] if detail else []
+    blockage = gates.why_blocked(job, now) if job.is_blocked else None
+    if blockage is None:
+        return []
+    return [Wait(WaitReason.BLOCKED, detail=str(blockage), blockage=blockage)]
 
 
 def _delay(job: Job, now: datetime) -> list[Wait]:
@@ -206,11 +210,6 @@ MESSAGES = {
     ),
     WaitReason.NEXT: _("This job is next in its queue and will start as soon as a worker is free."),
 }
-
-
-def reasons(job: Job, now: datetime) -> list[str]:
-    """Return why a job is not running or not finished, the most obvious reason first."""
-    return [explain(job, obstacle, now) for obstacle in obstacles(job, now)]
 
 
 def explain(job: Job, obstacle: Wait, now: datetime) -> str:
