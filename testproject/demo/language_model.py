@@ -51,8 +51,8 @@ class LanguageModel:
     def url(self) -> str:
         return f"http://127.0.0.1:{self._server.server_port}/v1"
 
-    def refusal(self, prompt: str) -> tuple[int, str] | None:
-        """Return the status and the code of an error, or None to answer."""
+    def refusal(self, prompt: str) -> tuple[int, str] | tuple[int, str, int] | None:
+        """Return an error's status, its code and optionally its Retry-After, or None to answer."""
         return None
 
     def reply(self, prompt: str) -> str:
@@ -100,16 +100,16 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             model.hung_up.set()
 
-    def _refuse(self, status: int, code: str) -> None:
-        self._send(status, {"error": {"code": code, "message": code}})
+    def _refuse(self, status: int, code: str, retry_after: int = 600) -> None:
+        self._send(status, {"error": {"type": code, "code": code, "message": code}}, retry_after)
 
-    def _send(self, status: int, content: Any) -> None:
+    def _send(self, status: int, content: Any, retry_after: int = 0) -> None:
         body = json.dumps(content).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
         if status == HTTPStatus.TOO_MANY_REQUESTS:
-            self.send_header("Retry-After", "600")
+            self.send_header("Retry-After", str(retry_after))
         self.end_headers()
         self.wfile.write(body)
 

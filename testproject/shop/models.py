@@ -9,7 +9,7 @@ from django.db import models
 from django.urls import reverse
 from django.utils import timezone
 
-from .assistant.models import Answer, Budget  # noqa: F401 - registers them
+from .assistant.models import Answer  # noqa: F401 - registers it
 from .imports.models import Contact, Upload  # noqa: F401 - registers them
 from .media.models import Passage  # noqa: F401 - registers it
 

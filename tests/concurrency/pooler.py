@@ -7,6 +7,8 @@ import subprocess
 
 from django.db import connection
 
+from tests.support.work import eventually
+
 PGBOUNCER = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
 # Without a reset query, whatever a worker leaves behind reaches the next client.
 CONFIGURATION = """[databases]
@@ -23,11 +25,11 @@ server_reset_query =
 """
 
 
-def start_pooler(test, mode, sessions):
-    """Start PgBouncer in front of a ProcessTestCase's database, and return its port."""
+def start_pooler(test, mode, sessions, database=None):
+    """Start PgBouncer in front of a database, by default the test's, and return its port."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    known = connection.settings_dict
+    known = database or connection.settings_dict
     password = f"password={known['PASSWORD']}" if known["PASSWORD"] else ""
     path, log = test.scene / "pgbouncer.ini", test.scene / "pgbouncer.log"
     path.write_text(
@@ -38,5 +40,5 @@ def start_pooler(test, mode, sessions):
     with log.open("w") as output:
         pooler = test.enterContext(subprocess.Popen([PGBOUNCER, *user, path], stderr=output))
     test.addCleanup(pooler.kill)
-    test.wait_for(lambda: "process up" in log.read_text(), "PgBouncer")
+    eventually(lambda: "process up" in log.read_text())
     return port

@@ -55,6 +55,11 @@ def merge(old, new):
     return sorted(merged + added, key=lambda node: not isinstance(node, IMPORTS))
 
 
+def definitions(source):
+    """Return the code of each function, class and constant, without comments."""
+    return {name_of(node): ast.unparse(node) for node in ast.parse(source).body if name_of(node)}
+
+
 def name_of(node):
     if isinstance(node, DEFINITIONS):
         return node.name

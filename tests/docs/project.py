@@ -3,6 +3,7 @@
 import json
 import os
 import secrets
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -29,6 +30,19 @@ call_command("makemigrations", *{apps!r}, interactive=False, verbosity=0)
 call_command("migrate", verbosity=0)
 call_command("check", fail_level="WARNING")
 """
+BURST = """
+from django.core.management import call_command
+
+call_command("nobroker_work", "--burst")
+"""
+RECOVER = """
+from django.core.management import call_command
+from django_nobroker import Job
+from django_nobroker.clock import Ahead
+
+Job.objects.filter(state="leased").update(lease_expires_at=Ahead(-60))
+call_command("nobroker", "recover")
+"""
 # Marks the line of a script's output that holds its `result`.
 RESULT = "result of the script: "
 
@@ -49,7 +63,7 @@ class GuideTestCase(SimpleTestCase):
         }
         self._logs = []
         # Variables for the project's processes.
-        self.env = environment() | {"no_proxy": "127.0.0.1", "PYTHONDONTWRITEBYTECODE": "1"}
+        self.env = environment() | {"no_proxy": "127.0.0.1"}
         del self.env["DJANGO_SETTINGS_MODULE"], self.env["PYTHONWARNINGS"]
         # The project's entry in DATABASES, and the test's own connection to that database.
         self.database = self._create_database()
@@ -111,6 +125,8 @@ class GuideTestCase(SimpleTestCase):
         path = self._path(module)
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(source, "utf-8")
+        # Python misses a change that keeps a file's size, within the same second.
+        shutil.rmtree(path.parent / "__pycache__", ignore_errors=True)
 
     def manage(self, *args, code=0):
         """Run a command to its end, and return its output."""
@@ -123,6 +139,14 @@ class GuideTestCase(SimpleTestCase):
         self.write("script", f"{source}\n{report}\n")
         output = self.manage("shell", "--no-imports", "-c", "import script")
         return json.loads(output.rpartition(RESULT)[2].split("\n")[0])
+
+    def work(self, source):
+        """Run a script that enqueues jobs, and then a worker until none is due."""
+        self.shell(source + BURST)
+
+    def recover(self):
+        """Recover the jobs of killed workers, without waiting for their leases to expire."""
+        self.shell(RECOVER)
 
     def worker(self, *args):
         """Start `nobroker_work`, and return its process. It is killed at the end of the test."""

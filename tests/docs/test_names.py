@@ -12,12 +12,7 @@ from .pasting import IMPORTS, blocks_until, paste
 
 
 def guides():
-    rebuilt = ("slow-apis", "heavy-jobs", "tenants")
-    return [
-        page
-        for page in pages()
-        if page.name.startswith("docs/how-to/") and page.path.stem not in rebuilt
-    ]
+    return [page for page in pages() if page.name.startswith("docs/how-to/")]
 
 
 def guide(*parts):

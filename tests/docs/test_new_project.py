@@ -123,9 +123,18 @@ class PastingTests(SimpleTestCase):
 
     def test_no_snippet_replaces_an_earlier_function_or_the_urls(self):
         defined = Counter([("mysite.urls", "urlpatterns")])
-        for block in additions():
-            for function, name in re.findall(r"(?m)^def (\w+)|^(\w+) = ", block.text):
-                defined[block.file, function or name] += name != "logger"
+        added = additions()
+        for guide in guides():
+            # A guide may replace its own definitions.
+            defined.update(
+                {
+                    (block.file, function or name)
+                    for block in guide.of("python")
+                    if block in added
+                    for function, name in re.findall(r"(?m)^def (\w+)|^(\w+) = ", block.text)
+                    if name != "logger"
+                }
+            )
         self.assertEqual([name for name, times in defined.items() if times > 1], [])
 
     def test_every_backend_allows_any_queue(self):

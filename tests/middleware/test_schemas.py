@@ -8,7 +8,6 @@ from django.test import TransactionTestCase
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-from tests.docs.pages import page
 from tests.support.statements import execute
 from tests.support.work import Quiet, states, work
 
@@ -32,15 +31,6 @@ def write(job):
             raise ValueError(how)
 
 
-def documented_middleware():
-    [source] = [
-        block.text for block in page("docs/how-to/tenants.md").blocks if "callproc" in block.text
-    ]
-    names = {"contextmanager": contextlib.contextmanager, "connection": connection}
-    exec(source, names)
-    return names["SessionTenantMiddleware"]()
-
-
 @skipUnless(connection.vendor == "postgresql", "schemas are PostgreSQL's own")
 class TenantTests(Quiet, TransactionTestCase):
     def setUp(self):
@@ -50,7 +40,7 @@ class TenantTests(Quiet, TransactionTestCase):
             self.addCleanup(execute, f"DROP SCHEMA {tenant} CASCADE")
             execute(f"CREATE TABLE {tenant}.note (word text)")
 
-    def test_tenant_set_by_callproc_is_reset_only_by_the_documented_middleware(self):
+    def test_tenant_set_by_callproc_is_not_reset(self):
         seen = []
 
         def handler(job):
@@ -58,12 +48,9 @@ class TenantTests(Quiet, TransactionTestCase):
             with connection.cursor() as cursor:
                 cursor.callproc("set_config", ["app.tenant", "acme", False])
 
-        for middleware, tenant in (([], "acme"), ([f"{__name__}.documented_middleware"], "")):
-            with self.subTest(middleware), self.settings(NOBROKER={"MIDDLEWARE": middleware}):
-                seen.clear()
-                queue.enqueue_many(range(2))
-                self.assertEqual(work(handler).succeeded, 2)
-                self.assertEqual(seen[1], (tenant,))
+        queue.enqueue_many(range(2))
+        self.assertEqual(work(handler).succeeded, 2)
+        self.assertEqual(seen[1], ("acme",))
 
     def test_search_path_does_not_leak_into_the_next_job(self):
         paths = []

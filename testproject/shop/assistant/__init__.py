@@ -1,1 +1,1 @@
-"""An assistant on a language model. docs/how-to/slow-apis.md quotes it."""
+"""An assistant on a language model. It follows docs/how-to/slow-apis.md."""

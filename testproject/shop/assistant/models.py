@@ -1,7 +1,6 @@
 from uuid import uuid4
 
 from django.db import models
-from django.utils import timezone
 
 
 class Answer(models.Model):
@@ -13,12 +12,3 @@ class Answer(models.Model):
 
     def __str__(self):
         return self.question
-
-
-# A row for each budget, with the time at which the tokens that were spent so far are paid off.
-class Budget(models.Model):
-    key = models.CharField(max_length=100, unique=True, default="all")
-    free_at = models.DateTimeField(default=timezone.now)
-
-    def __str__(self):
-        return f"{self.key} is free at {self.free_at}"

@@ -29,7 +29,7 @@ def create(request):
     if not form.is_valid():
         return render(request, "shop/answer_form.html", {"form": form})
     answer = form.save()
-    write_answer.using(subject=answer).enqueue(str(answer.pk), customer_of(request))
+    write_answer.using(subject=answer).enqueue(str(answer.pk))
     return redirect("answer", answer.pk)
 
 
@@ -62,5 +62,5 @@ def stop(request, pk):
 @require_POST
 def translate(request, pk):
     answer = get_object_or_404(Answer, pk=pk)
-    translate_answer.using(subject=answer).enqueue(str(answer.pk), customer_of(request))
+    translate_answer.using(subject=answer).enqueue(customer_of(request), str(answer.pk))
     return redirect("answer", pk)

@@ -1,1 +1,1 @@
-"""Jobs that run ffmpeg and a local model. docs/how-to/heavy-jobs.md quotes them."""
+"""Jobs that run ffmpeg and a local model. They follow docs/how-to/heavy-jobs.md."""
