@@ -22,7 +22,7 @@ from django.dispatch import receiver
 from .. import conf, events, sql, transitions
 from ..clock import Ahead, Now, TimeOr, monotonic
 from ..conf import QueueOptions
-from ..consuming.housekeeping import DELIVERY, cleanups
+from ..consuming.cleanups import DELIVERY, cleanups
 from ..consuming.leasing import WorkerlessLeaser
 from ..events.counters import Counters
 from ..exceptions import LeaseLost, RemoteError

@@ -10,7 +10,7 @@ from django.test import SimpleTestCase, TransactionTestCase
 from django_nobroker import sql
 from django_nobroker.sql import cancelling
 from django_nobroker.worker.connections import query_timeout
-from django_nobroker.worker.connections.own import Unreachable, WorkerConnection
+from django_nobroker.worker.connections.own.connection import Unreachable, WorkerConnection
 from tests.concurrency.proxy import Proxy
 from tests.support.elsewhere import Elsewhere
 from tests.support.statements import execute

@@ -7,7 +7,7 @@ from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, sql
 from django_nobroker.clock import Ahead
-from django_nobroker.consuming import housekeeping
+from django_nobroker.consuming import cleanups
 from django_nobroker.models import Step
 from django_nobroker.transitions import retention
 
@@ -26,9 +26,9 @@ def add(queue, age, count=1, state="done"):
 class HistoryTests(TestCase):
     def setUp(self):
         self.now = 0.0
-        for module in (retention, housekeeping):
+        for module in (retention, cleanups):
             self.enterContext(mock.patch.object(module, "monotonic", lambda: self.now))
-        self.cleanups = housekeeping.cleanups()
+        self.cleanups = cleanups.cleanups()
 
     def clean_up(self, after=10):
         self.now += after
@@ -38,7 +38,7 @@ class HistoryTests(TestCase):
 
     def instructions(self):
         """Return the hundreds of instructions that SQLite needs for the second cleanup."""
-        self.cleanups, calls = housekeeping.cleanups(), []
+        self.cleanups, calls = cleanups.cleanups(), []
         self.clean_up()
         connection.connection.set_progress_handler(lambda: calls.append(1), 100)
         try:
@@ -49,7 +49,7 @@ class HistoryTests(TestCase):
 
     @tag("exhaustive")
     @skipUnless(connection.vendor == "sqlite", "counts SQLite's instructions")
-    @mock.patch.object(housekeeping, "MANY_STEPS", 100)
+    @mock.patch.object(cleanups, "MANY_STEPS", 100)
     def test_cost_does_not_grow_with_the_history(self):
         for state in ("done", "cancelled", "dead"):
             job = add("billing", 5 * DAY, 1000, state)
@@ -75,7 +75,7 @@ class HistoryTests(TestCase):
     def test_new_worker_deletes_a_backlog_of_several_batches(self):
         self.clean_up()
         add("default", 8 * DAY, 600)
-        self.cleanups = housekeeping.cleanups()
+        self.cleanups = cleanups.cleanups()
         self.clean_up()
         self.assertFalse(Job.objects.exists())
 
@@ -94,7 +94,7 @@ class HistoryTests(TestCase):
         self.clean_up()
         self.assertFalse(Job.objects.exists())
 
-    @mock.patch.object(housekeeping, "MANY_STEPS", 0)
+    @mock.patch.object(cleanups, "MANY_STEPS", 0)
     def test_job_that_was_backdated_is_deleted_with_its_steps_within_an_hour(self):
         Step.objects.create(job=add("default", 0), name="a", kind="step")
         self.clean_up()

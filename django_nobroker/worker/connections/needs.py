@@ -10,7 +10,7 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import sql
-from .sharing import place_limit
+from .shared.sharing import place_limit
 
 if TYPE_CHECKING:
     from ..host import Host

@@ -7,10 +7,10 @@ from unittest import mock
 from django.db import OperationalError, connections
 from django.test import TransactionTestCase, tag
 
-from django_nobroker.worker.connections import housekeeping as module
-from django_nobroker.worker.connections.housekeeping import HousekeepingConnection
-from django_nobroker.worker.connections.own import Unreachable, WorkerConnection
-from django_nobroker.worker.connections.thread_connection import take_own
+from django_nobroker.worker.connections.own import housekeeping as module
+from django_nobroker.worker.connections.own.connection import Unreachable, WorkerConnection
+from django_nobroker.worker.connections.own.housekeeping import HousekeepingConnection
+from django_nobroker.worker.connections.replacing import take_own
 from tests.support.work import DEADLINE, Quiet
 
 

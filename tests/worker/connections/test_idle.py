@@ -6,7 +6,8 @@ from unittest import mock
 from django.db import connections
 from django.test import TransactionTestCase, tag
 
-from django_nobroker.worker.connections import idle_closer, managed_thread, registry
+from django_nobroker.worker.connections import registry
+from django_nobroker.worker.connections.jobs import idle_closer, managed_thread
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
 from tests.support.roles import forget_shortages

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 from django.test import SimpleTestCase
 
-from django_nobroker.worker.connections.newcomers import Newcomers
+from django_nobroker.worker.connections.shared.newcomers import Newcomers
 
 
 class NewcomersTests(SimpleTestCase):

@@ -5,7 +5,7 @@ from unittest import mock
 from django.db import DatabaseError, connections, transaction
 from django.test import TransactionTestCase
 
-from django_nobroker.worker.connections.managed_thread import (
+from django_nobroker.worker.connections.jobs.managed_thread import (
     ThreadConnections,
     separate_connections,
 )

@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 
 from django.db import connections
 
-from ... import sql
-from ..watchdog import waiting
+from .... import sql
+from ...watchdog import waiting
 
 _write_lock = threading.Lock()
 # The id of the thread that holds the lock. Both that thread and one that finds it hanging may

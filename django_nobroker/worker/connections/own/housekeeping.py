@@ -9,9 +9,9 @@ from typing import Any
 
 from django.db import Error, connections
 
-from ... import sql
-from .shortage import shortage_of
-from .thread_connection import discard, is_own_thread, take_own
+from .... import sql
+from ..replacing import discard, is_own_thread, take_own
+from ..shortage import shortage_of
 
 # Seconds that a thread waits for the housekeeping connection before it uses one of its own.
 SHARE_WAIT = 0.5

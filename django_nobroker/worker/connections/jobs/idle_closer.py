@@ -8,10 +8,10 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from ... import sql
-from ...clock import monotonic
-from . import registry
-from .shortage import all_shortages
+from .... import sql
+from ....clock import monotonic
+from .. import registry
+from ..shortage import all_shortages
 
 if TYPE_CHECKING:
     from .managed import ManagedConnection

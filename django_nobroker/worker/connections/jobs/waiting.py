@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from django.db import Error
 
-from ... import sql
-from ...clock import monotonic
-from .shortage import shortage_of
+from .... import sql
+from ....clock import monotonic
+from ..shortage import shortage_of
 
 if TYPE_CHECKING:
     from .managed_thread import ThreadConnections

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connections
 
-from ... import sql
-from ...clock import monotonic
-from ...output.logs import about
+from .... import sql
+from ....clock import monotonic
+from ....output.logs import about
+from ..shortage import shortage_of
 from .newcomers import Newcomers
-from .shortage import shortage_of
 
 if TYPE_CHECKING:
     from .borrowing import Borrower

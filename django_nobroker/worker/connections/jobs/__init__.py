@@ -1,0 +1,8 @@
+"""The connections on which jobs and signal receivers send their queries.
+
+- `managed_thread` has those of a thread that the worker runs, and says who may close them.
+  `managed` is one of them, and `attempt` is what it knows of the running job.
+- `waiting` waits for a free connection, `idle_closer` closes unused ones, and `refusing` fails the
+  queries of a job that has lost its tenant.
+- `cursors` and `caches` track what a job leaves open.
+"""
