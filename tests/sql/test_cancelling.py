@@ -8,6 +8,7 @@ from django.db import Error, connection, transaction
 from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import sql
+from django_nobroker.blocking import call_on_threads
 from django_nobroker.sql import cancelling
 from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.own.connection import Unreachable, WorkerConnection
@@ -110,7 +111,7 @@ class InterruptTests(SessionTestCase):
         if capabilities := getattr(connection.Database, "capabilities", None):
             self.enterContext(mock.patch.object(capabilities, "has_cancel_safe", lambda: False))
         session = cancelling.PostgreSQLSession("default", other.connection)
-        self.assertFalse(sql.call_all([session.cancel], timeout=0.1))
+        self.assertFalse(call_on_threads([session.cancel], timeout=0.1))
         eventually(lambda: proxy.waiting)
 
     def test_pid_from_a_pooler_or_another_server_is_not_terminated(self):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from .... import sql
+from ....blocking import call_on_threads
 from ....clock import monotonic
 from .. import registry
 from ..shortage import all_shortages
@@ -89,6 +89,6 @@ class IdleCloser:
 def close_idle() -> None:
     """Start closing the connections that idle threads don't need. The watcher calls this."""
     closers = [thread.idle_closer for thread in registry.all_threads()]
-    sql.call_all([one.close_surplus for one in closers if one.surplus()], timeout=0)
+    call_on_threads([one.close_surplus for one in closers if one.surplus()], timeout=0)
     for shortage in all_shortages():
         shortage.close_kept_if_needed()

@@ -34,9 +34,9 @@ class Newcomers:
         with self._lock:
             if self._in_line[group] <= self._most and not self._held_back.get(group):
                 return None
-            turn = threading.Event()
-            self._held_back.setdefault(group, deque()).append(turn)
-            return turn
+            may_start = threading.Event()
+            self._held_back.setdefault(group, deque()).append(may_start)
+            return may_start
 
     @contextmanager
     def in_line(self, group: Hashable) -> Iterator[None]:
@@ -58,11 +58,11 @@ class Newcomers:
 
     def _start_next(self, group: Hashable) -> None:
         if not self._in_line[group]:
-            # Nobody is left whose turn would start them.
+            # Nobody is left in line to start them later.
             self._start_all(group)
         elif self._in_line[group] <= self._most and self._held_back.get(group):
             self._held_back[group].popleft().set()
 
     def _start_all(self, group: Hashable) -> None:
-        for turn in self._held_back.pop(group, ()):
-            turn.set()
+        for may_start in self._held_back.pop(group, ()):
+            may_start.set()

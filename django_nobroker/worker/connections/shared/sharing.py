@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import connections
 
 from .... import sql
+from ....blocking import call_on_threads
 from ....clock import monotonic
 from ....output.logs import about
 from ..shortage import shortage_of
@@ -215,7 +216,7 @@ class SessionPool:
             expired = [idle for idle in self._idle if idle.since <= before]
             self._idle = [idle for idle in self._idle if idle.since > before]
         # On other threads, because closing can hang.
-        sql.call_all([idle.close for idle in expired], wait)
+        call_on_threads([idle.close for idle in expired], wait)
 
     def _explain(self, holder: Borrower, effect: str) -> None:
         """Log why a job keeps its connection, once for each task and effect."""
@@ -236,7 +237,7 @@ class SessionPool:
             extra=about(job),
         )
         # On another thread: a job may be waiting in a log handler, and hold its lock.
-        sql.call_all([log], timeout=0)
+        call_on_threads([log], timeout=0)
 
 
 class SessionPools:
