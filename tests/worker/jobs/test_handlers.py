@@ -14,6 +14,8 @@ from django_nobroker.exceptions import HandlerNotFound
 from django_nobroker.worker.jobs.handlers import Handler, Handlers
 from tests.support.work import Quiet
 
+TAGS = ["runtime"]
+
 
 def plain(job): ...
 
@@ -54,8 +56,8 @@ class HandlerTests(SimpleTestCase):
 
     def test_handler_resolves_dotted_and_colon_paths(self):
         for path in (
-            "tests.worker.execution.test_handlers.plain",
-            "tests.worker.execution.test_handlers:plain",
+            "tests.worker.jobs.test_handlers.plain",
+            "tests.worker.jobs.test_handlers:plain",
         ):
             with self.subTest(path=path):
                 found = Handler.of(path)
@@ -63,11 +65,11 @@ class HandlerTests(SimpleTestCase):
                 self.assertEqual(found.name, path)
 
     def test_handler_path_can_name_a_method(self):
-        found = Handler.of("tests.worker.execution.test_handlers:AsyncCallable.method")
+        found = Handler.of("tests.worker.jobs.test_handlers:AsyncCallable.method")
         self.assertIs(found.function, AsyncCallable.method)
 
     def test_handler_has_a_readable_name(self):
-        self.assertEqual(Handler.of(plain).name, "tests.worker.execution.test_handlers.plain")
+        self.assertEqual(Handler.of(plain).name, "tests.worker.jobs.test_handlers.plain")
         self.assertIn("partial", Handler.of(functools.partial(plain)).name)
         self.assertIn("Callable", Handler.of(Callable()).name)
 
@@ -84,9 +86,9 @@ class HandlerTests(SimpleTestCase):
             "plain",
             "tests.",
             ".plain",
-            "tests.worker.execution.test_handlers",
-            "tests.worker.execution.test_handlers.nosuch",
-            "tests.worker.execution.test_handlers:Callable.nosuch",
+            "tests.worker.jobs.test_handlers",
+            "tests.worker.jobs.test_handlers.nosuch",
+            "tests.worker.jobs.test_handlers:Callable.nosuch",
             "nosuch.module.function",
             "tests.nosuch.function",
         ):
@@ -94,7 +96,7 @@ class HandlerTests(SimpleTestCase):
                 Handler.of(path)
 
     def test_non_callable_raises_handler_not_found(self):
-        for value in (5, None, "tests.worker.execution.test_handlers.__doc__"):
+        for value in (5, None, "tests.worker.jobs.test_handlers.__doc__"):
             with self.subTest(value=value), self.assertRaises(HandlerNotFound):
                 Handler.of(value)
 
@@ -108,13 +110,13 @@ def of_queue(handlers, queue):
 
 class HandlersTests(Quiet, SimpleTestCase):
     def test_explicit_handler_overrides_the_queue_setting(self):
-        with settings_for(a="tests.worker.execution.test_handlers.asynchronous"):
+        with settings_for(a="tests.worker.jobs.test_handlers.asynchronous"):
             self.assertIs(Handlers(plain).of_queue("a").function, plain)
             self.assertIs(of_queue(Handlers(), "a").function, asynchronous)
 
     def test_handlers_are_imported_only_after_a_lookup(self):
         handlers = Handlers()
-        with settings_for(a="tests.worker.execution.test_handlers.asynchronous"):
+        with settings_for(a="tests.worker.jobs.test_handlers.asynchronous"):
             self.assertIsNone(handlers.of_queue("a"))
             self.assertTrue(handlers.import_missing())
             self.assertIsNotNone(handlers.of_queue("a"))

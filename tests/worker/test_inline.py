@@ -11,6 +11,8 @@ from django_nobroker import Queue
 from tests.support.processes import finish, spawn
 from tests.support.work import Quiet, fresh, states, work, worker
 
+TAGS = ["runtime"]
+
 MEMORY = """
 import warnings
 
