@@ -4,7 +4,7 @@ from django.db import OperationalError, connection
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
-from django_nobroker.worker.connections import refusing
+from django_nobroker.worker.connections.jobs import refusing
 from tests.support.statements import ask
 
 TAGS = ["driver", "locks"]
