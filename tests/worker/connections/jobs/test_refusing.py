@@ -1,5 +1,7 @@
 """A connection that refuses queries sends none, whichever way its driver offers."""
 
+from unittest import mock
+
 from django.db import OperationalError, connection
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
@@ -24,7 +26,7 @@ METHODS = (
 
 class RefusingTests(TestCase):
     def check_each_method_is_refused(self):
-        refusing.refuse_queries(connection, "lost")
+        refusing.refuse_queries(connection, mock.Mock(side_effect=OperationalError("lost")))
         try:
             for open_cursor in (connection.cursor, connection.chunked_cursor):
                 for name in METHODS:
