@@ -7,14 +7,14 @@ rows that differ in their fences or values.
 from django.db import transaction
 from django.test import TransactionTestCase
 
-from django_nobroker import Queue
+from django_nobroker import Queue, transitions
 from django_nobroker.models import Attempt, Job
-from django_nobroker.transitions import settle
+from django_nobroker.transitions import reporting, settle
 from django_nobroker.values.failures import Failure
 from tests.support.dialects import needs_own_sql
 from tests.support.elsewhere import Elsewhere, elsewhere
 from tests.support.locks import let_block, needs_row_locks, unlocked_ids
-from tests.support.rows import HOUR, alter
+from tests.support.rows import HOUR, alter, expire, locked_row
 
 # The fence of each job, and a number from which its values are made.
 SHAPES = {
@@ -39,8 +39,8 @@ def leased(shape):
     return jobs
 
 
-def lease_to_another_worker(job):
-    alter(job, fence=job.lease_fence + 2, leased_by="another")
+def lease_to_another_worker(job, moves=2):
+    alter(job, fence=job.lease_fence + moves, leased_by="another")
 
 
 def ids(jobs):
@@ -67,13 +67,21 @@ def nack(jobs, skip_locked=False):
 
 def extend(jobs, skip_locked=False):
     leases = [(job, float(job.payload * HOUR)) for job in jobs]
-    return settle.extend("default", leases, wait=not skip_locked)
+    options = {"wait": False} if skip_locked else {}
+    return settle.extend("default", leases, **options)
 
 
 def ack_and_release(jobs, skip_locked=False):
     *others, last = jobs
     outcomes = [settle.acked(last), *map(settle.released, others)]
     return settle.apply("default", outcomes, skip_locked=skip_locked)
+
+
+def report_and_ack(jobs, skip_locked=False):
+    for job in jobs:
+        job.deferred_progress = reporting.Deferred(lambda: True)
+        job.deferred_progress.leave((1.0, "saved with the outcome"))
+    return ack(jobs, skip_locked)
 
 
 class ShapeTestCase(TransactionTestCase):
@@ -87,10 +95,10 @@ class FenceTests(ShapeTestCase):
     def check_move(self, move, state, number_in):
         """Check that a move gives each held job its own number, and leaves a lost job alone."""
 
-        def check(jobs, lost_at, skip_locked):
+        def check(jobs, lost_at, moves, skip_locked):
             lost = jobs[lost_at]
             for job in lost:
-                lease_to_another_worker(job)
+                lease_to_another_worker(job, moves)
             before = rows()
             self.assertEqual(move(jobs, skip_locked), ids(jobs) - ids(lost))
             after = rows()
@@ -102,9 +110,12 @@ class FenceTests(ShapeTestCase):
                     self.assertEqual((row["state"], number_in(row)), (state, job.payload))
                     self.assertEqual(row["fence"], job.lease_fence + (state != "leased"))
 
-        none, first, last = slice(0), slice(1), slice(-1, None)
-        for lost_at, skip_locked in ((none, False), (first, False), (last, True)):
-            self.for_each_shape(check, lost_at, skip_locked)
+        none, first, last, every = slice(0), slice(1), slice(-1, None), slice(None)
+        self.for_each_shape(check, none, 0, False)
+        self.for_each_shape(check, first, 2, False)
+        self.for_each_shape(check, last, 2, True)
+        # A fence that has wrapped around is lower.
+        self.for_each_shape(check, every, -1, False)
 
     def test_ack_stores_the_result_of_each_held_job(self):
         self.check_move(ack, "done", lambda row: int(row["result"]))
@@ -155,6 +166,7 @@ class RaceTests(ShapeTestCase):
 
         self.for_each_shape(check, ack, True)
         self.for_each_shape(check, extend, False)
+        check(leased(SHAPES["unlike fences"]), report_and_ack, False)
 
     def test_waiting_batch_has_locked_no_later_row(self):
         """Otherwise, two batches could deadlock."""
@@ -183,3 +195,31 @@ class RaceTests(ShapeTestCase):
 
         self.for_each_shape(check, extend)
         self.for_each_shape(check, ack_and_release)
+        check(leased(SHAPES["unlike fences"]), report_and_ack)
+
+
+@needs_row_locks
+class LateAckRaceTests(TransactionTestCase):
+    def setUp(self):
+        [self.job] = leased(SHAPES["one row"])
+        expire(self.job)
+        transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
+        self.row = Job.objects.using("default").filter(pk=self.job.pk)
+
+    def ack_while_locked(self, change):
+        with transaction.atomic():
+            change()
+            ack = Elsewhere(settle.ack_late, "default", settle.acked(self.job))
+            let_block(ack)
+        return ack.answer()
+
+    def test_late_ack_waits_for_a_locked_row(self):
+        self.assertTrue(self.ack_while_locked(lambda: self.row.update(priority=1)))
+
+    def test_late_ack_is_refused_if_the_payload_was_edited_while_it_waited(self):
+        self.assertFalse(self.ack_while_locked(lambda: self.row.update(payload_text="2")))
+
+    def test_late_ack_can_skip_a_locked_row(self):
+        with locked_row(self.job):
+            outcome = settle.acked(self.job)
+            self.assertFalse(elsewhere(settle.ack_late, "default", outcome, skip_locked=True))

@@ -2,14 +2,16 @@
 
 from datetime import timedelta
 from decimal import Decimal
+from unittest import mock
 
 from django.db import connection
 from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
-from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, transitions
+from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, send, transitions
+from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import Interrupted
-from django_nobroker.models import Attempt, Job
+from django_nobroker.models import Attempt, Job, Step
 from django_nobroker.transitions import settle
 from django_nobroker.values.failures import Failure
 from tests.support.rows import HOUR, alter, bring_forward, expire, snapshot
@@ -192,6 +194,13 @@ class LateTests(Settled):
         self.assertFalse(self.ack_late(newer))
         self.assertRow(held, state="done", fence=5)
 
+    def test_late_ack_of_a_job_that_had_lost_a_lease_before_counts(self):
+        bring_forward(self.expired())
+        second = Queue().lease_one()
+        expire(second)
+        transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
+        self.assertTrue(self.ack_late(second))
+
     def test_late_ack_can_delete_the_job(self):
         held = self.expired()
         self.assertTrue(self.ack_late(held, forget=True))
@@ -246,6 +255,40 @@ class LateTests(Settled):
         self.assertFalse(self.ack_late(held))
 
 
+class ProofTests(Settled):
+    """What the rows prove to a worker whose outcome has changed nothing."""
+
+    def was_applied(self, outcome):
+        return settle.was_applied("default", outcome)
+
+    def test_same_error_of_an_earlier_attempt_or_another_job_proves_no_failure(self):
+        failure = Failure.of("no")
+        for held in (leased(Queue("other")), leased()):
+            settle.apply("default", [settle.nacked(held, failure, 0)])
+            self.assertTrue(self.was_applied(settle.nacked(held, failure, 0)))
+        for held in (Queue().lease_one(), leased()):
+            Queue().cancel(held)
+            self.assertFalse(self.was_applied(settle.nacked(held, failure, 0)))
+
+    def test_release_is_not_proved_by_an_expiry_or_a_cancellation(self):
+        released, cancelled, expired = leased(), leased(), leased()
+        settle.apply("default", [settle.released(released)])
+        Queue().cancel(cancelled)
+        expire(expired)
+        transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
+        found = [self.was_applied(settle.released(job)) for job in (released, cancelled, expired)]
+        self.assertEqual(found, [True, False, False])
+
+    def test_only_a_cancellation_of_this_lease_counts(self):
+        cancelled, done, retried = leased(), leased(), leased()
+        Queue().ack(done)
+        Queue().nack(retried, delay=HOUR)
+        for job in (cancelled, retried):
+            Queue().cancel(job)
+        found = [settle.is_cancelled("default", job) for job in (cancelled, done, retried)]
+        self.assertEqual(found, [True, False, False])
+
+
 class OtherMovesTests(Settled):
     def apply(self, outcome):
         self.assertEqual(settle.apply("default", [outcome]), {outcome.job.id})
@@ -254,6 +297,7 @@ class OtherMovesTests(Settled):
         held = leased(max_attempts=9)
         self.apply(settle.rejected(held, Failure.of("no such user")))
         self.assertRow(held, state="dead", attempts=1, fence=2, last_error="no such user")
+        self.assertRow(held, lease_losses=0)
         self.assertEqual(Attempt.objects.get().message, "no such user")
 
     def test_release_gives_the_attempt_back(self):
@@ -267,6 +311,8 @@ class OtherMovesTests(Settled):
         first, second = Queue().enqueue_many([1, 2])
         held = Queue().lease_one()
         self.assertEqual(held, first)
+        # SQLite's clock may still be in the same millisecond.
+        alter(second, available_at=Ahead(-1))
         failure = Failure.of(Interrupted())
         for count in (1, 2):
             self.apply(settle.interrupted(held, failure))
@@ -278,12 +324,39 @@ class OtherMovesTests(Settled):
         self.assertEqual((attempt.number, attempt.error_class), (1, settle.INTERRUPTED))
         self.assertIn("the worker exited", attempt.message)
 
+    def test_only_interruptions_since_the_last_checkpoint_are_counted(self):
+        job = leased()
+        self.apply(settle.interrupted(job, Failure.of(Interrupted())))
+        for failure in (Failure.of(Interrupted()), Failure.of(ValueError())):
+            held = Queue().lease_one()
+            Step.objects.get_or_create(job=job, name="first", defaults={"fence": held.fence})
+            self.apply(settle.nacked(held, failure, 0))
+        Step.objects.create(job=Queue().enqueue({}), name="of another job", fence=99)
+        self.assertEqual(settle.interruptions("default", [job]), {job.id: 1})
+
+    def test_follow_up_of_an_ack_is_in_its_transaction(self):
+        held = leased()
+        outcome = settle.acked(held)
+        outcome.follow_up = mock.Mock(side_effect=[ValueError, None])
+        self.assertRaises(ValueError, settle.apply, "default", [outcome])
+        self.assertRow(held, state="leased")
+        self.apply(outcome)
+        self.assertEqual(outcome.follow_up.call_count, 2)
+
     def test_snooze_gives_the_attempt_back_and_counts(self):
         held = leased()
         self.apply(settle.snoozed(held, 600))
         stored = self.assertRow(held, state="ready", attempts=0, snoozes=1, fence=2)
         self.assertGreater((stored.available_at - held.leased_at).total_seconds(), 590)
         self.assertFalse(Attempt.objects.exists())
+
+    def test_snooze_ends_at_once_if_its_message_has_arrived_meanwhile(self):
+        woken, waiting = leased(), leased()
+        for job in (woken, waiting):
+            send(job, "go")
+        snoozes = [settle.snoozed(woken, HOUR, "go"), settle.snoozed(waiting, HOUR, "other")]
+        settle.apply("default", snoozes)
+        self.assertEqual(Queue().lease(2), [woken])
 
     def test_counts_stop_at_their_bounds(self):
         held = leased()
