@@ -173,3 +173,9 @@ class PayloadEditingTests(TestCase):
         self.assertNotContains(self.post(values), "Save and retry")
         self.assertEqual(self.post(values, retry="yes").status_code, 403)
         self.assertEqual(fresh(self.job).state, "dead")
+
+    def test_deleting_checkpoints_requires_the_retry_permission(self):
+        send(self.job, "approval")
+        self.client.force_login(staff("view_job", "edit_job_payload", name="edits"))
+        self.assertEqual(self.post(self.form(), save="yes", checkpoints="delete").status_code, 403)
+        self.assertTrue(self.job.steps.exists())

@@ -32,6 +32,11 @@ class ControlCase(TestCase):
 
 
 class ControlTests(ControlCase):
+    def test_buttons_are_offered_only_with_the_permission(self):
+        self.assertContains(self.client.get(PAGE), 'value="pause"')
+        self.client.force_login(staff("view_job"))
+        self.assertNotContains(self.client.get(PAGE), 'value="pause"')
+
     @tag("exhaustive")
     def test_each_change_is_shown_and_logged(self):
         self.assertContains(self.post("pause"), "The task was paused by ann")
@@ -125,6 +130,13 @@ class NarrowedTests(LedgerMixin, ControlCase):
         add.using(queue_name="team").enqueue(1)
         add.enqueue(1)
         self.assert_refused()
+
+    def test_jobs_in_a_database_that_the_tenant_may_not_see_do_not_count(self):
+        add.using(queue_name="team").enqueue(1)
+        add.using(backend="books").enqueue(1)
+        with schema("south"), self.settings(TENANT_APPS=["django_nobroker"]):
+            self.client.post(PAGE, {"action": "pause"})
+        self.assertTrue(held_tasks("default"))
 
     def test_task_with_a_hidden_job_in_another_database_is_refused(self):
         add.using(queue_name="team").enqueue(1)

@@ -451,6 +451,12 @@ class AdminTests(MessageTestCase):
         page = self.client.get(reverse("admin:nobroker_job_changelist"), {"state": "awaiting"})
         self.assertContains(page, "Waiting for “approval”")
 
+    def test_form_does_not_offer_a_name_that_holds_a_secret(self):
+        job = Queue().enqueue({"token": "canary-0123456789"})
+        run_due(handler=lambda job: job.receive(f"reply to {job.payload['token']}"))
+        form = self.client.get(reverse("admin:nobroker_job_send", args=[job.pk]))
+        self.assertNotContains(form, "canary")
+
     def test_page_offers_no_due_time_and_no_run_now(self):
         self.client.force_login(User.objects.create_superuser("root"))
         for text in ("Due at", "Run now"):

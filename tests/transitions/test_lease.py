@@ -1,16 +1,20 @@
 """lease: ready -> leased, in the order of the lane, committed before any work starts."""
 
 from datetime import datetime, timedelta
-from unittest import skipIf
+from importlib import import_module
+from unittest import mock, skipIf
 
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, QueueError, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job
-from tests.support.rows import alter
+from django_nobroker.policies import Policy
+from django_nobroker.transitions import expiry, on_dead
+from tests.support.rows import HOUR, alter, expire
+from tests.support.work import Quiet
 
 
 class LeaseTests(TestCase):
@@ -282,6 +286,57 @@ class LastAttemptTests(TestCase):
         self.assertEqual(self.lease(7, 7), [2, 3, 4, 5, 6])
 
 
+class ExpiredHeadTests(Quiet, TestCase):
+    """The first job of the lane has expired, so the claim is sent again."""
+
+    def setUp(self):
+        super().setUp()
+        self.jobs = Queue().enqueue_many(range(5), expires=HOUR)
+        alter(self.jobs[0], expires_at=Ahead(-1))
+
+    def lease(self, count, **options):
+        claim = sql.ClaimQuery(sql.Lane("default", 0, 0), count, "me", 30.0, **options)
+        leased = transitions.lease("default", claim)
+        self.assertCountEqual(Job.objects.filter(state="leased"), leased)
+        return [job.payload for job in leased]
+
+    def test_job_that_is_about_to_expire_is_returned(self):
+        def seconds_left(job, default):
+            return 0.001 if job.payload else 0.0
+
+        with mock.patch.object(expiry, "seconds_left", seconds_left):
+            self.assertEqual(self.lease(2), [1, 2])
+
+    def test_job_on_its_last_attempt_does_not_get_a_slot_that_is_taken(self):
+        alter(self.jobs[2], max_attempts=1)
+        self.assertEqual(self.lease(2, free=1), [1])
+
+    def test_slow_claim_returns_its_jobs_before_their_leases_expire(self):
+        with mock.patch.object(
+            import_module(transitions.lease.__module__), "monotonic", side_effect=[0.0, 5.0]
+        ):
+            self.assertEqual(self.lease(2), [1])
+
+
+class HookTests(TransactionTestCase):
+    """Whoever reaps a payload job finds its handler's `on_dead` in the row."""
+
+    def setUp(self):
+        Queue().enqueue(1, max_attempts=1)
+        policy = Policy(on_dead="alerts")
+        self.claim = sql.ClaimQuery(sql.Lane("default", 0, 0), 1, "me", 30.0, policy=policy)
+
+    def test_hook_is_enqueued_after_the_worker_has_died(self):
+        expire(*transitions.lease("default", self.claim))
+        transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
+        self.assertEqual(Queue("alerts").stats().ready, 1)
+
+    def test_no_job_is_leased_without_its_hook(self):
+        with mock.patch.object(on_dead, "record", side_effect=OperationalError):
+            self.assertRaises(OperationalError, transitions.lease, "default", self.claim)
+        self.assertEqual(Queue().stats().ready, 1)
+
+
 class InTransactionTests(TransactionTestCase):
     def test_lease_in_a_transaction_is_refused_before_any_write(self):
         Queue().enqueue({})
@@ -290,6 +345,11 @@ class InTransactionTests(TransactionTestCase):
                 Queue().lease()
             self.assertTrue(connection.is_usable())
         self.assertEqual(Queue().stats().ready, 1)
+
+    def test_claim_of_a_worker_in_a_transaction_is_refused(self):
+        claim = sql.ClaimQuery(sql.Lane("default", 0, 0), 1, "me", 30.0)
+        with transaction.atomic():
+            self.assertRaises(LeaseInTransaction, transitions.lease, "default", claim)
 
     def test_lease_without_autocommit_is_refused(self):
         Queue().enqueue({})

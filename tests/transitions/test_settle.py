@@ -201,6 +201,12 @@ class LateTests(Settled):
         transitions.reap("default", lambda name: Queue().options, in_touch=HOUR)
         self.assertTrue(self.ack_late(second))
 
+    def test_late_ack_changes_no_other_job(self):
+        held, other = self.expired(), Queue().enqueue({})
+        before = snapshot(other)
+        self.assertTrue(self.ack_late(held))
+        self.assertEqual(snapshot(other), before)
+
     def test_late_ack_can_delete_the_job(self):
         held = self.expired()
         self.assertTrue(self.ack_late(held, forget=True))
@@ -331,6 +337,8 @@ class OtherMovesTests(Settled):
             held = Queue().lease_one()
             Step.objects.get_or_create(job=job, name="first", defaults={"fence": held.fence})
             self.apply(settle.nacked(held, failure, 0))
+        other = leased(Queue("other"))
+        self.apply(settle.interrupted(other, Failure.of(Interrupted())))
         Step.objects.create(job=Queue().enqueue({}), name="of another job", fence=99)
         self.assertEqual(settle.interruptions("default", [job]), {job.id: 1})
 

@@ -11,10 +11,12 @@ from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from django_nobroker import Job, task
+from django_nobroker.exceptions import Terminated
 from django_nobroker.worker.connections import registry
 from django_nobroker.worker.connections.shared import borrowing, sharing
 from django_nobroker.worker.jobs.claimed import Phase
 from tests.support.aliases import added_database
+from tests.support.rows import HOUR
 from tests.support.statements import ask, execute
 from tests.support.work import eventually, fresh, states
 
@@ -124,6 +126,53 @@ class ExtraPlaceTests(SyncJobsTestCase):
         with self.working():
             self.assert_succeed(self.queue.enqueue("log_and_look"))
         self.assertIsNotNone(self.seen[-1])
+
+
+class UrgencyTests(SyncJobsTestCase):
+    def setUp(self):
+        super().setUp()
+        # Nobody gets an extra place.
+        self.enterContext(mock.patch.object(sharing, "EXCEED_AFTER", HOUR))
+        self.enterContext(mock.patch.object(borrowing, "ABORTED_WAIT", HOUR))
+
+    def line(self):
+        return [waiter.job for waiter in self.pool._line.copy()]
+
+    def test_job_that_holds_another_database_goes_first(self):
+        def use_both(job):
+            connections["other"].ensure_connection()
+            self.look_sync(job)
+
+        self.use_both = use_both
+        with added_database(type(self)), self.working():
+            self.start("hold")
+            other, urgent = self.start_waiting("look_sync"), self.start_waiting("use_both")
+            self.assertEqual(self.line(), [urgent, other])
+
+    def test_terminated_job_goes_first_to_clean_up(self):
+        def clean_up(job):
+            try:
+                self.look_sync(job)
+            finally:
+                is_cleaning.set()
+                self.look_sync(job)
+
+        self.clean_up = clean_up
+        is_cleaning = threading.Event()
+        with self.working():
+            self.start("hold")
+            other, urgent = self.start_waiting("look_sync"), self.start_waiting("clean_up")
+            self.pool._line[-1]._claimed().abort(Terminated("stop"))
+            eventually(lambda: is_cleaning.is_set() and len(self.line()) == 2)
+            self.assertEqual(self.line(), [urgent, other])
+
+    def test_thread_outside_an_attempt_is_not_urgent(self):
+        with self.working():
+            self.start("hold")
+            self.start_waiting("look_sync")
+            [waiter] = self.pool._line
+            with mock.patch.object(waiter._thread, "scoped", None):
+                self.assertFalse(waiter.is_urgent())
 
 
 class DeadSessionTests(SyncJobsTestCase):
