@@ -113,7 +113,7 @@ class SessionPool:
             if borrower.is_urgent():
                 self._line.appendleft(borrower)
             elif borrower.is_saving:
-                ahead = takewhile(lambda one: one.is_saving or one.is_urgent(), self._line)
+                ahead = takewhile(lambda other: other.is_saving or other.is_urgent(), self._line)
                 self._line.insert(len(list(ahead)), borrower)
             else:
                 self._line.append(borrower)
