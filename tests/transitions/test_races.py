@@ -134,6 +134,13 @@ class PassingTests(TransactionTestCase):
             self.assertEqual(queue.get(id=self.free.id).state, State.READY)
         self.assertEqual(queue.get(id=self.held.id).state, State.DONE)
 
+    def test_noting_an_expiry_skips_locked_rows(self):
+        rows.expire(self.held, self.free)
+        with transaction.atomic():
+            queue.ack(self.held)
+            noting = Elsewhere(transitions.note_expired, queue.alias, [queue.name])
+            self.assertEqual(noting.answer(), 1)
+
     def test_prune_skips_locked_rows(self):
         queue.ack(self.held)
         queue.ack(self.free)

@@ -7,14 +7,15 @@ from unittest import mock
 from django.db import Error, IntegrityError, OperationalError, connection
 from django.test import TestCase, TransactionTestCase, tag
 
-from django_nobroker import BackoffPolicy, Queue, conf, transitions
+from django_nobroker import BackoffPolicy, Limit, Queue, conf, sql, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.events import report_and_count
 from django_nobroker.exceptions import LeaseLost
-from django_nobroker.models import Attempt, Job
+from django_nobroker.models import Attempt, Job, Message
 from django_nobroker.transitions import sweep
+from django_nobroker.values.failures import Failure
 from tests.support.rows import age, alter, bring_forward, expire, insert, seen_expired, snapshot
-from tests.support.work import Quiet
+from tests.support.work import Quiet, states
 
 LONG = 1e9
 OPTIONS = conf.QueueOptions(backoff=BackoffPolicy(base=100, jitter=0))
@@ -153,6 +154,86 @@ class ReapTests(Quiet, TestCase):
         self.assertEqual(Queue().stats()._replace(ready=0, delayed=0)[2:], (0, 0, 1, 0, 9))
         self.assertEqual(len(Queue().list_jobs()), 9)
         self.assertIn("an unknown worker", Job.objects.filter(attempts=0).first().last_error)
+
+
+class OtherWaysToReapTests(Quiet, TestCase):
+    def test_reap_can_be_limited_to_some_workers(self):
+        remote, local = jobs = leased(2)
+        expire(*jobs)
+        alter(remote, leased_by="http:agent")
+        self.assertEqual(reap(holder_prefix="http:"), 1)
+        self.assertEqual(states(remote, local), ["ready", "leased"])
+
+    def test_recover_reports_and_yields_each_job_once(self):
+        jobs = [*leased(2), *leased(max_attempts=1)]
+        expire(*jobs)
+        reported = []
+        with mock.patch.object(sweep, "REAP_CHUNK", 2):
+            found = list(transitions.recover("default", reported.extend))
+        self.assertCountEqual(found, [(job.id, job.max_attempts == 1) for job in jobs])
+        self.assertCountEqual([outcome.job for outcome in reported], jobs)
+        classes = set(Job.objects.values_list("error_class", flat=True))
+        self.assertEqual(classes, {Failure.of(LeaseLost()).error_class})
+
+    def test_job_that_is_settled_meanwhile_is_not_reported(self):
+        done, _ = jobs = leased(2)
+        expire(*jobs)
+        read = sweep._locked
+
+        def read_and_ack(expired):
+            found = read(expired)
+            Queue().ack(done)
+            return found
+
+        with mock.patch.object(sweep, "_locked", read_and_ack):
+            self.assertEqual(reap(), 1)
+
+
+class PendingTests(TestCase):
+    def assert_pending(self, expired=(), *, has_gates=False, has_messages=False):
+        self.assertEqual(sweep.pending("default", None), ([*expired], has_gates, has_messages))
+        self.assertEqual(sweep.queues_with_expired("default", None), [*expired])
+
+    def test_each_kind_of_maintenance_is_found(self):
+        [job] = leased()
+        self.assert_pending()
+        Message.objects.create(job=job.id, name="go", value="1")
+        self.assert_pending(has_messages=True)
+        Message.objects.update(delivered_at=Ahead(0))
+        expire(job)
+        self.assert_pending(["default"])
+        Queue().enqueue(1, limit=Limit(1, "erp"))
+        self.assert_pending(["default"], has_gates=True)
+
+
+class RefusedRowTests(Quiet, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.jobs = leased(3)
+        expire(*self.jobs)
+        apply = sweep.settle.apply
+
+        def refuse_second(alias, outcomes):
+            ended = apply(alias, outcomes)
+            if self.jobs[1].id in ended:
+                raise IntegrityError("a trigger of the project")
+            return ended
+
+        self.enterContext(mock.patch.object(sweep.settle, "apply", refuse_second))
+
+    def test_row_that_the_database_refuses_does_not_stop_the_others(self):
+        with self.assertLogs("django_nobroker", "ERROR") as logs:
+            self.assertEqual(reap(), 2)
+        self.assertEqual(states(*self.jobs), ["ready", "leased", "ready"])
+        self.assertEqual([record.job_id for record in logs.records], [self.jobs[1].id])
+
+    def test_conflict_is_left_to_the_caller_to_repeat(self):
+        with (
+            mock.patch.object(type(sql.dialect(connection)), "is_conflict", return_value=True),
+            self.assertRaises(IntegrityError),
+        ):
+            reap()
+        self.assertEqual(states(*self.jobs), ["leased"] * 3)
 
 
 class SeenExpiredTests(Quiet, TestCase):
