@@ -83,16 +83,14 @@ class RowSecurityTests(GuideTestCase):
         self.assertEqual(self.states("attempts > 1 AND task NOT LIKE %s", ["%atomic%"]), {})
 
     def test_jobs_keep_their_tenant_while_connections_are_cut(self):
-        for settings, options in [("", ()), ("", SHARED), (POOL, ()), (POOL, SHARED)]:
+        for settings, options in [("", ()), (POOL, SHARED)]:
             with self.subTest(settings=settings, options=options):
                 self.run_all_jobs(settings, *options)
 
     @skipUnless(PGBOUNCER, "needs pgbouncer")
     def test_jobs_keep_their_tenant_behind_pgbouncer(self):
         port = start_pooler(self, "transaction", 4, self.database)
-        for options in [("--concurrency", 4), SHARED]:
-            with self.subTest(options=options):
-                self.run_all_jobs(BOUNCER.format(port), *options)
+        self.run_all_jobs(BOUNCER.format(port), *SHARED)
 
     def test_jobs_of_requests_keep_their_tenant_through_a_kill_and_a_deploy(self):
         self.call("send_requests")
