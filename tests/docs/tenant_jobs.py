@@ -42,7 +42,9 @@ def is_refused(function):
         with transaction.atomic():
             function()
     except DatabaseError as error:
-        return "No tenant is selected" in str(error) or "row-level security" in str(error)
+        if "No tenant is selected" in str(error) or "row-level security" in str(error):
+            return True
+        raise
     return False
 
 

@@ -27,7 +27,11 @@ CELERY_WORKER_POOL = "threads"
 NOBROKER["CELERY_APP"] = "tests.docs.tenant_jobs.app"
 NOBROKER["BACKOFF"] = {"base": 0}
 """
-POOL = 'DATABASES["default"]["OPTIONS"]["pool"] = {"min_size": 2, "max_size": 20}'
+# Without the health checks, the pool could hand a cut connection to another job.
+POOL = """
+DATABASES["default"]["OPTIONS"]["pool"] = {"min_size": 2, "max_size": 20}
+DATABASES["default"]["CONN_HEALTH_CHECKS"] = True
+"""
 BOUNCER = """
 DATABASES["default"].update(HOST="127.0.0.1", PORT={})
 NOBROKER["NOTIFY"] = False
