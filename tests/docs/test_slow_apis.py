@@ -74,6 +74,9 @@ class Provider(LanguageModel):
         seconds = len(prompt) / 4 * 60 / TOKENS_PER_MINUTE
         if seconds > 60:
             return 429, "Request too large", 60
+        # However slow the machine is, one call is refused again and again.
+        if "German: flood 1 " in prompt and self.prompts.count(prompt) <= 4:
+            return 429, "tokens", 1
         with self._lock:
             full_at = max(self._full_at, scaled.now()) + seconds
             wait = full_at - scaled.now() - 60
