@@ -134,6 +134,20 @@ class CrowdedTests(Quiet, TransactionTestCase):
             self.assertFalse(poolers.is_crowded(error), error)
 
 
+class PoolSizeTests(SimpleTestCase):
+    def test_size_is_the_most_sessions_that_the_pool_opens(self):
+        for pool, size in (
+            (None, None),
+            (True, poolers.POOL_SIZE),
+            ({"min_size": 2}, 2),
+            ({"min_size": 2, "max_size": None}, 2),
+            ({"min_size": 2, "max_size": 9}, 9),
+        ):
+            with self.subTest(pool=pool):
+                pooled = mock.Mock(settings_dict={"OPTIONS": {"pool": pool}})
+                self.assertEqual(sql.pool_size(pooled), size)
+
+
 class WordingTests(SimpleTestCase):
     def assert_kind(self, messages, *, is_refusal, is_crowded):
         for args in messages:

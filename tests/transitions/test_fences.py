@@ -4,12 +4,14 @@ The dialects send different statements for one row, for rows that differ only in
 rows that differ in their fences or values.
 """
 
+from unittest import mock
+
 from django.db import transaction
 from django.test import TransactionTestCase
 
-from django_nobroker import Queue, transitions
+from django_nobroker import LeaseLost, Queue, transitions
 from django_nobroker.models import Attempt, Job
-from django_nobroker.transitions import reporting, settle
+from django_nobroker.transitions import reporting, settle, steps
 from django_nobroker.values.failures import Failure
 from tests.support.dialects import needs_own_sql
 from tests.support.elsewhere import Elsewhere, elsewhere
@@ -138,6 +140,13 @@ class FenceTests(ShapeTestCase):
         errors = Job.objects.filter(state="ready").values_list("pk", "last_error")
         self.assertEqual(dict(errors), {job.id: f"error {job.id}" for job in held})
 
+    def test_step_is_not_saved_beside_the_valid_lease_of_another_worker(self):
+        [job] = leased(SHAPES["one row"])
+        lease_to_another_worker(job)
+        with self.assertRaises(LeaseLost), mock.patch.object(steps, "PATIENCE", 0):
+            job.step("charge", lambda: Queue("effects").enqueue(1).id)
+        self.assertEqual(Job.objects.get(), job)
+
     def test_only_jobs_with_their_own_fence_are_held_and_can_be_locked(self):
         def check(jobs):
             lost, *held = jobs
@@ -223,3 +232,15 @@ class LateAckRaceTests(TransactionTestCase):
         with locked_row(self.job):
             outcome = settle.acked(self.job)
             self.assertFalse(elsewhere(settle.ack_late, "default", outcome, skip_locked=True))
+
+
+@needs_row_locks
+class CorrectionRaceTests(TransactionTestCase):
+    def test_correction_does_not_overwrite_an_edit_that_it_has_waited_for(self):
+        job = Job.objects.get(pk=Queue().enqueue(1).pk)
+        with transaction.atomic():
+            transitions.edit(Job.objects.all(), payload_text="2")
+            correction = Elsewhere(transitions.correct, job, "3")
+            let_block(correction)
+        self.assertFalse(correction.answer())
+        self.assertEqual(Job.objects.get().payload, 2)

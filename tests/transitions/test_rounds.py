@@ -35,7 +35,7 @@ class RoundTests(TestCase):
             self.assertEqual(self.cancel(0.0, after=self.ids[3]), (1, self.ids[4], True))
 
     def test_rounds_reach_every_job_wherever_a_page_or_a_chunk_ends(self):
-        for page, chunk in ((2, 1), (4, 2), (5, 5)):
+        for page, chunk in ((2, 2), (4, 2), (5, 5)):
             with (
                 self.subTest(page=page, chunk=chunk),
                 mock.patch.multiple(operate, READ_AHEAD=page, CHUNK=chunk),

@@ -149,6 +149,22 @@ class UrgencyTests(SyncJobsTestCase):
             other, urgent = self.start_waiting("look_sync"), self.start_waiting("use_both")
             self.assertEqual(self.line(), [urgent, other])
 
+    def test_urgent_job_may_exceed_the_limit_only_as_far_as_djangos_pool_allows(self):
+        def use_both(job):
+            connections["other"].ensure_connection()
+            self.look_sync(job)
+
+        self.use_both = use_both
+        with added_database(type(self)), self.working(size=3, concurrency=6):
+            self.queue.enqueue_many(["hold"] * 3)
+            eventually(lambda: len(self.seen) == 3)
+            # Without a pool, the limit would be 5.
+            for pool_size, limit in ((2, 3), (4, 4), (9, 5)):
+                sql = mock.Mock(wraps=borrowing.sql, pool_size=mock.Mock(return_value=pool_size))
+                with self.subTest(pool_size), mock.patch.object(borrowing, "sql", sql):
+                    self.start_waiting("use_both")
+                    self.assertEqual(self.pool._line[0].limit, limit)
+
     def test_terminated_job_goes_first_to_clean_up(self):
         def clean_up(job):
             try:
