@@ -247,3 +247,17 @@ class RetryLoopTests(Quiet, TransactionTestCase):
         self.enterContext(patch_dialect("is_conflict", return_value=True))
         with mock.patch.object(expiry, "sweep", side_effect=OperationalError):
             self.assertIn(first, Queue().lease(2))
+
+    def test_claim_raises_other_errors_and_a_conflict_before_it_has_a_job(self):
+        """A worker would otherwise keep orphaned leases, or take the lane for empty."""
+        for is_conflict, count in ((False, 2), (True, 1)):
+            Queue().purge()
+            self.enqueue_behind_an_expired_job()
+            with (
+                self.subTest(is_conflict=is_conflict),
+                patch_dialect("is_conflict", return_value=is_conflict),
+                mock.patch.object(expiry, "sweep", side_effect=OperationalError),
+                self.assertRaises(OperationalError),
+            ):
+                claim = sql.ClaimQuery(sql.Lane("default", 0, 0), count, "me", 30.0)
+                transitions.lease("default", claim)

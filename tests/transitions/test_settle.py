@@ -11,7 +11,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, send, transitions
 from django_nobroker.clock import Ahead
 from django_nobroker.exceptions import Interrupted
-from django_nobroker.models import Attempt, Job, Step
+from django_nobroker.models import Attempt, Job, Step, Ticket
 from django_nobroker.transitions import settle
 from django_nobroker.values.failures import Failure
 from tests.support.rows import HOUR, alter, bring_forward, expire, snapshot
@@ -350,6 +350,18 @@ class OtherMovesTests(Settled):
         self.assertRow(held, state="leased")
         self.apply(outcome)
         self.assertEqual(outcome.follow_up.call_count, 2)
+
+    def test_outcome_with_a_follow_up_is_not_sent_as_a_prepared_statement(self):
+        """The follow-up could swallow a pooler's refusal, and the outcome would be lost."""
+        outcome = settle.acked(leased())
+        outcome.follow_up = mock.Mock()
+        with mock.patch.object(settle.sql, "repeatable", wraps=settle.sql.repeatable) as repeatable:
+            self.apply(outcome)
+        repeatable.assert_not_called()
+
+    def test_job_without_gates_leaves_no_ticket(self):
+        self.apply(settle.released(leased()))
+        self.assertFalse(Ticket.objects.exists())
 
     def test_snooze_gives_the_attempt_back_and_counts(self):
         held = leased()
