@@ -17,6 +17,7 @@ from django.core.management import call_command
 from django.db import connection
 from django.test import SimpleTestCase
 
+from django_nobroker.worker.runtime import system
 from tests.support import DEADLINE
 from tests.support.processes import alone, environment, finish, spawn
 
@@ -167,10 +168,11 @@ class GuideTestCase(SimpleTestCase):
             self.fail(f"The worker didn't stop:\n{self.log}")
 
     def kill(self, worker):
-        """Kill a worker, with the processes of its group."""
+        """Kill a worker, and the children of `--processes`, which have groups of their own."""
         if worker.poll() is None:
-            with suppress(ProcessLookupError):
-                os.killpg(worker.pid, signal.SIGKILL)
+            for pid in (worker.pid, *system.children(worker.pid)):
+                with suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)
             worker.wait()
 
     @property
