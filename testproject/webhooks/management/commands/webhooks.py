@@ -77,7 +77,7 @@ class Command(BaseCommand):
         self._skip(timedelta(days=3), "3 days")
         self._watch(lambda: self._has_failed(dead, 5))
         dead.refresh_from_db()
-        self._say(f"enabled = {dead.enabled}")
+        self._say(f"The endpoint is {'still enabled' if dead.enabled else 'disabled'}.")
 
         self._scene("A fourth order is paid. The disabled endpoint gets no request.")
         self._publish(ORDERS[3:])
