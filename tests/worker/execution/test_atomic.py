@@ -6,10 +6,11 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
-from django_nobroker import LeaseLost, Queue, Reject, Retry, Snooze, policy
+from django_nobroker import LeaseLost, Queue, QueueError, Reject, Retry, Snooze, policy
 from django_nobroker.models import Job
 from django_nobroker.transitions import settle
 from django_nobroker.worker.execution import atomic
+from django_nobroker.worker.jobs.claimed import Fault, LeaseState
 from tests.support.work import Quiet, elsewhere, fresh, states, work
 from tests.support.workbench import Bench, attempt
 
@@ -243,6 +244,61 @@ class ThreadedTests(AtomicMixin, TransactionTestCase):
         Queue().enqueue(1, max_attempts=1)
         self.assertEqual(work(handler).dead, 1)
         self.assertEqual(groups(), set())
+
+
+class AroundTheHandlerTests(Quiet, TransactionTestCase):
+    def claim(self):
+        Queue().enqueue(1)
+        [claimed] = Bench(policy(atomic=True)(lambda job: None)).claimer.claim()
+        claimed.begin()
+        return claimed
+
+    def patch_dialect(self, name, value):
+        return mock.patch.object(type(settle.sql.dialect(connection)), name, value)
+
+    def test_handler_runs_under_the_write_lock_and_leaves_gaps_only_for_a_single_writer(self):
+        for has_single_writer in (True, False):
+            claimed, calls = self.claim(), mock.MagicMock()
+            with (
+                self.patch_dialect("has_single_writer", has_single_writer),
+                mock.patch.multiple(atomic, write_lock=calls.lock, _gaps=calls.gaps),
+            ):
+                atomic.run_atomic(claimed, calls.handler)
+            names = [name for name, *_ in calls.mock_calls]
+            self.assertLess(names.index("lock().__enter__"), names.index("handler"))
+            self.assertEqual("gaps.keep().__enter__" in names, has_single_writer)
+
+    def test_database_error_before_the_handler_costs_no_attempt(self):
+        error = {"side_effect": OperationalError("gone away")}
+        for has_single_writer, failure in (
+            (False, mock.patch.object(connection, "ensure_connection", **error)),
+            (True, mock.patch.object(atomic, "write_lock", **error)),
+        ):
+            claimed = self.claim()
+            with self.patch_dialect("has_single_writer", has_single_writer), failure:
+                self.assertRaises(OperationalError, atomic.run_atomic, claimed, int)
+            self.assertIs(claimed.fault, Fault.CONFLICT)
+
+    def test_lease_counts_as_locked_only_during_a_handler_with_one_snapshot(self):
+        def fail():
+            self.assertIs(claimed.lease, LeaseState.LOCKED)
+            raise ValueError
+
+        claimed = self.claim()
+        with self.patch_dialect("has_one_snapshot", lambda *args: True):
+            self.assertRaises(ValueError, atomic.run_atomic, claimed, fail)
+        self.assertIs(claimed.lease, LeaseState.HELD)
+
+    def test_refused_ack_marks_the_lease_as_lost(self):
+        claimed = self.claim()
+        Queue().cancel(claimed.job)
+        self.assertRaises(LeaseLost, atomic.run_atomic, claimed, int)
+        self.assertIs(claimed.lease, LeaseState.LOST)
+
+    def test_ack_that_was_rolled_back_is_not_kept_as_the_handlers_outcome(self):
+        claimed = self.claim()
+        self.assertRaises(QueueError, atomic.run_atomic, claimed, lambda: Queue().ack(claimed.job))
+        self.assertIsNone(claimed.job.manual_outcome)
 
 
 class GapTests(SimpleTestCase):
