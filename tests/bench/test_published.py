@@ -26,8 +26,8 @@ def rate(results, name):
     return rounds.figures(results, name)["drain"].median
 
 
-def two_digits(value):
-    return f"{float(f'{value:.2g}'):,g}"
+def three_digits(value):
+    return f"{float(f'{value:.3g}'):,g}"
 
 
 def server_times(name):
@@ -55,37 +55,41 @@ class ReadmeTests(SimpleTestCase):
     def setUp(self):
         self.text = " ".join(page("README.md").section("Speed").split())
 
-    def test_short_jobs_tie_with_celerys_fastest_setup_for_the_defaults(self):
+    def assert_compares(self, ours, theirs, sentence):
+        figures = three_digits(median(ours)), three_digits(median(theirs))
+        self.assertIn(sentence.format(*figures), self.text)
+        self.assertFalse(overlap(ours, theirs), "The ranges overlap, so call it a tie.")
+
+    def test_short_jobs_are_beside_celerys_fastest_setup_for_the_defaults(self):
         ours, celery = (
             [run["drain"] for run in runs] for runs in beside_best_celery("orm", "Defaults")
         )
-        self.assertIn(f"about {two_digits(median(ours))} short database jobs a second", self.text)
-        self.assertTrue(overlap(ours, celery))
+        sentence = "run {} short database jobs a second, close to the {} of Celery"
+        self.assert_compares(ours, celery, sentence)
 
     def test_comparison_has_at_least_seven_rounds(self):
         for results in stored("realistic")["workloads"].values():
             self.assertGreaterEqual(len(results), 7)
 
-    def test_slow_calls_tie_with_celery(self):
+    def test_slow_calls_are_beside_celerys(self):
         results = stored("slow-calls")["slots"]["1000"]
         ours, celery = (
             [result[name]["seconds"] for result in results] for name in (OURS, "Celery")
         )
         connections = max(result[OURS]["connections"] for result in results)
-        expected = f"in {two_digits(median(ours))} seconds on {connections:g} connections"
-        self.assertIn(expected, self.text)
-        self.assertTrue(overlap(ours, celery))
+        sentence = f"in {{}} seconds on {connections:g} connections. Celery on Redis takes {{}}."
+        self.assert_compares(ours, celery, sentence)
 
     def test_server_time_is_beside_that_of_the_best_peer(self):
         times = server_times("ordinary")
         peer = min((name for name in times if not name.startswith(OURS)), key=times.get)
-        ours, theirs = two_digits(times[OURS]), two_digits(times[peer])
+        ours, theirs = three_digits(times[OURS]), three_digits(times[peer])
         self.assertIn(f"{ours} ms of CPU time, against {theirs} ms with {peer}.", self.text)
 
-    def test_version_is_the_one_that_was_measured(self):
-        for name in ("realistic", "ordinary", "slow-calls"):
-            with self.subTest(name):
-                self.assertIn(stored(name)["packages"][OURS], self.text)
+    def test_all_figures_are_of_the_named_version_and_one_machine(self):
+        reports = [stored(name) for name in ("realistic", "ordinary", "slow-calls")]
+        [(version, _machine)] = {(each["packages"][OURS], each["machine"]) for each in reports}
+        self.assertIn(f"for version {version}, on one machine", self.text)
 
 
 class ManualTests(SimpleTestCase):
@@ -105,11 +109,8 @@ class ManualTests(SimpleTestCase):
             "docs/explanation/benchmarks.md": [
                 *traffic("ordinary", "limits-4"),
                 rows,
-                *calls("slow-calls", "slow-queries", "short-jobs"),
+                *calls("slow-calls", "slow-calls-200", "slow-queries", "short-jobs"),
             ],
-            "benchmarks/results/slow-calls.md": calls(
-                "slow-calls-200", "slow-calls-many", "slow-calls-processes"
-            ),
             "benchmarks/results/ordinary.md": traffic(
                 "ordinary-mysql", "ordinary-sqlite", "limits-10"
             ),
