@@ -58,6 +58,25 @@ class Later(unittest.TestCase):
     def test_never_starts(self):
         pass
 """
+UNPICKLABLE = """
+import threading, unittest
+
+class SubTests(unittest.TestCase):
+    def test_parameter(self):
+        with self.subTest("locked", lock=threading.Lock()):
+            self.assertEqual("left", "right")
+
+    def test_passes(self):
+        pass
+
+class Errors(unittest.TestCase):
+    def test_error(self):
+        raise LookupError("no such order", threading.Lock())
+
+    def test_error_in_subtest(self):
+        with self.subTest(number=7):
+            raise LookupError("no such customer", threading.Lock())
+"""
 
 
 @alone
@@ -94,6 +113,23 @@ class FailFastTests(SimpleTestCase):
             raise
         self.assertEqual(run.returncode, 1)
         self.assertIn("1 passed, 1 failed, 0 skipped", output)
+
+
+@alone
+@tag("any-database")
+@skipUnless(sys.platform == "linux", "Only Linux runs tests in parallel.")
+class UnpicklableFailureTests(SimpleTestCase):
+    def test_each_failure_is_named_and_counted(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        Path(folder, "test_unpicklable.py").write_text(UNPICKLABLE)
+        env = environment() | {"NOBROKER_TEST_RECORDS": ""}
+        run = spawn("runtests.py", "--no-bootstrap", "--parallel=2", folder, env=env)
+        self.addCleanup(run.kill)
+        output, _ = run.communicate(timeout=DEADLINE)
+        self.assertIn("1 passed, 3 failed, 0 skipped", output)
+        self.assertRegex(output, r"(?s)\nFAIL: test_parameter .*\[locked\].*'left' != 'right'")
+        self.assertRegex(output, r"(?s)\nERROR: test_error .*in test_error\n.*no such order")
+        self.assertRegex(output, r"(?s)\nERROR: test_error_in_subtest .*number=7.*no such customer")
 
 
 class SelectionTests(SimpleTestCase):
