@@ -1,16 +1,14 @@
 """Prints the public API of the package in a directory as JSON: `python describe.py DIRECTORY`.
 
 Each key names something that a program may rely on. Its value is a list of parameters, or null.
-The package is imported instead of parsed, so a class may move or be an alias. With `--release`,
-members are listed only if the manual names them; `--all-methods` adds the other public methods.
-`--pickles` adds the path by which a pickle names each class.
+The package is imported instead of parsed, so a class may move. With `--release`,
+members are listed only if the manual names them.
 """
 
 import argparse
 import importlib
 import inspect
 import json
-import os
 import re
 import sys
 from contextlib import suppress
@@ -19,7 +17,6 @@ from pathlib import Path
 
 import django
 from django.conf import settings
-from django.contrib.admin import ModelAdmin
 from django.core.management import get_commands, load_command_class
 from django.db.models import Model
 from django.dispatch import Signal
@@ -33,7 +30,6 @@ MODULES = {
     ".api.urls": ["urlpatterns"],
     ".apps": ["NobrokerConfig"],
     ".backend": ["NobrokerBackend"],
-    ".backoff": ["BackoffPolicy"],
     ".celery": [],
     ".exceptions": None,
     ".gates": ["Limit", "Rate", "Unique"],
@@ -83,25 +79,6 @@ METHODS = (
 )
 
 
-def early_imports(root):
-    """Yield the modules and top-level names that can be imported before `django.setup()`."""
-    statements = [f"import {PACKAGE}{module}" for module in MODULES]
-    names = re.findall(
-        r'^    "(\w+)",$', (root / PACKAGE / "__init__.py").read_text(), re.MULTILINE
-    )
-    # The processes below would each compile the package again.
-    sys.dont_write_bytecode = False
-    for statement in statements + [f"from {PACKAGE} import {name}" for name in names]:
-        # In a process of its own, because an earlier import could hide a circular one.
-        if not (child := os.fork()):
-            with suppress(Exception):
-                exec(statement)
-                os._exit(0)
-            os._exit(1)
-        if os.waitpid(child, 0)[1] == 0:
-            yield f"before django.setup(): {statement}", None
-
-
 def modules(documented):
     for suffix, names in MODULES.items():
         path = PACKAGE + suffix
@@ -114,12 +91,19 @@ def modules(documented):
             value = getattr(module, name, None)
             if name == "urlpatterns":
                 yield from ((f"route {one.pattern} ({one.name})", None) for one in value)
-            elif value is not None:
+            elif value is not None and (is_promised(name, documented) or is_defined(name, value)):
                 yield f"{path}.{name}", parameters(value)
-            if inspect.isclass(value):
-                yield from members(f"{path}.{name}", value, documented)
-                if "--pickles" in sys.argv:
-                    yield f"pickled as {value.__module__}:{value.__qualname__}", None
+                if inspect.isclass(value):
+                    yield from members(f"{path}.{name}", value, documented)
+
+
+def is_promised(name, documented):
+    return documented is None or name in documented
+
+
+def is_defined(name, value):
+    """Return whether this is the value's own name. The manual shows some classes only in use."""
+    return getattr(value, "__name__", name) == name
 
 
 def exported(module):
@@ -136,22 +120,19 @@ def members(path, cls, documented):
     for name in dir(cls):
         owner = next((base for base in cls.__mro__ if name in vars(base)), object)
         is_method = isinstance(vars(owner).get(name), METHODS)
-        # Most methods of the admin pages are views and columns, which no program calls.
-        is_admin = issubclass(cls, ModelAdmin) or ".admin." in path
-        is_api = is_method and not is_admin and "--all-methods" in sys.argv
         if name.startswith("_"):
             if name in PROTOCOLS:
                 yield f"{path}.{name}", None
-        elif documented is None or (is_ours(owner) and (is_api or name in documented)):
+        elif documented is None or (is_ours(owner) and name in documented):
             yield f"{path}.{name}", parameters(getattr(cls, name)) if is_method else None
     for name in attributes(cls):
-        if documented is None or name in documented:
+        if is_promised(name, documented):
             yield f"{path}.{name}", None
     if issubclass(cls, Model):
         yield from ((f"{path}.{field.name}", None) for field in cls._meta.fields)
     if issubclass(cls, BaseException):
         bases = (base.__name__ for base in cls.__mro__[1:])
-        named = (name for name in bases if documented is None or name in documented)
+        named = (name for name in bases if is_promised(name, documented))
         yield from ((f"{path} is a {name}", None) for name in named)
 
 
@@ -203,13 +184,12 @@ def describe(root):
             PACKAGE,
         ],
     )
-    yield from early_imports(root)
     django.setup()
     assert Path(sys.modules[PACKAGE].__file__).is_relative_to(root)
     # A release promises what its manual mentions. The working tree offers all that it has.
     manual = "".join(page.read_text() for page in root.glob("docs/**/*.md"))
-    documented = set(re.findall(r"[`.](\w+)(?=[`(])", manual)) if "--release" in sys.argv else None
-    yield from modules(documented)
+    documented = set(re.findall(r"[`.](\w+)(?=[`()\"])", manual))
+    yield from modules(documented if "--release" in sys.argv else None)
     for command, app in get_commands().items():
         if app == PACKAGE:
             parser = load_command_class(app, command).create_parser("manage.py", command)
