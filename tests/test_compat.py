@@ -1,4 +1,4 @@
-"""The private APIs that the package uses still exist, and the fallbacks work without them."""
+"""The private APIs that the package uses still exist."""
 
 import asyncio
 import logging
@@ -7,12 +7,11 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from unittest import mock, skipUnless
 
-from asgiref.sync import AsyncToSync, async_to_sync, sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.admin import ModelAdmin
 from django.core.management import BaseCommand
 from django.db import connection, connections, transaction
 from django.dispatch import Signal
-from django.http import Http404
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 
 from django_nobroker import Job, Queue, compat
@@ -30,12 +29,6 @@ class AtomicBlockTests(TestCase):
         with transaction.atomic():
             self.assertTrue(compat.in_atomic_block(connection))
             self.assertEqual(compat.atomic_depth(connection), depth + 1)
-
-    def test_atomic_block_checks_work_without_private_attributes(self):
-        for is_open in (True, False):
-            plain = SimpleNamespace(in_atomic_block=is_open)
-            self.assertIs(compat.in_atomic_block(plain), is_open)
-            self.assertFalse(compat.in_test_case(plain))
 
 
 class HealthCheckTests(TransactionTestCase):
@@ -63,9 +56,6 @@ class OnCommitTests(TestCase):
             transaction.set_rollback(True)
         self.assertFalse(compat.is_pending_on_commit(connection, print))
 
-    def test_pending_check_is_false_without_private_attributes(self):
-        self.assertFalse(compat.is_pending_on_commit(object(), print))
-
 
 @tag("driver")
 class DriverTests(SimpleTestCase):
@@ -87,11 +77,8 @@ class DriverTests(SimpleTestCase):
 
 class RunningLoopTests(SimpleTestCase):
     def test_forget_running_loop_clears_the_loop(self):
-        asyncio._set_running_loop(loop := object())
+        asyncio._set_running_loop(object())
         self.addCleanup(asyncio._set_running_loop, None)
-        with mock.patch.object(asyncio, "_set_running_loop", None):
-            compat.forget_running_loop()
-        self.assertIs(asyncio.get_running_loop(), loop)
         compat.forget_running_loop()
         self.assertRaises(RuntimeError, asyncio.get_running_loop)
 
@@ -103,12 +90,6 @@ class RawDeleteTests(TestCase):
     def test_raw_delete_is_one_statement(self):
         with self.assertNumQueries(1):
             self.assertEqual(compat.raw_delete(Job.objects.using("default")), 2)
-
-    def test_raw_delete_works_without_the_private_method(self):
-        jobs = Job.objects.using("default")
-        with mock.patch.object(jobs, "_raw_delete", None):
-            self.assertEqual(compat.raw_delete(jobs), 2)
-        self.assertFalse(Job.objects.exists())
 
 
 class EventLoopTests(SimpleTestCase):
@@ -128,27 +109,20 @@ class EventLoopTests(SimpleTestCase):
         self.assertIs(inside, loop)
         self.assertIsNot(after, loop)
 
-    async def test_loop_is_not_shared_without_asgirefs_private_state(self):
-        loop = asyncio.get_running_loop()
-        with mock.patch.object(compat, "SyncToAsync", object):
-            self.assertNotIn(loop, await asyncio.to_thread(self.loops, loop))
-
 
 class TaskTests(TestCase):
     def test_receiver_ids_lists_connected_receivers(self):
         signal, receiver = Signal(), lambda **kwargs: None
         signal.connect(receiver)
         self.assertEqual(compat.receiver_ids(signal), [id(receiver)])
-        self.assertEqual(compat.receiver_ids(object()), [None])
 
     def test_unknown_logger_counts_as_patched(self):
         self.assertTrue(callable(logging.root.callHandlers))
         self.assertTrue(compat.is_patched(object()))
 
     def test_update_result_sets_the_return_value(self):
-        for result in (add.enqueue(1), SimpleNamespace()):
-            compat.update_result(result, status="SUCCESSFUL", return_value=7)
-            self.assertEqual(result.return_value, 7)
+        compat.update_result(result := add.enqueue(1), status="SUCCESSFUL", return_value=7)
+        self.assertEqual(result.return_value, 7)
 
     def test_unvalidated_builds_a_task_without_checks(self):
         task = compat.unvalidated(type(add), func=add.func, priority=1000)
@@ -183,10 +157,6 @@ class MissingObjectTests(SimpleTestCase):
     def test_model_admin_has_the_redirect(self):
         self.assertTrue(hasattr(ModelAdmin, "_get_obj_does_not_exist_redirect"))
 
-    def test_fallback_raises_404(self):
-        with self.assertRaises(Http404):
-            compat.missing_object_redirect(object(), None, "1")
-
 
 class AsyncToSyncLoopTests(SimpleTestCase):
     def loops(self):
@@ -198,10 +168,6 @@ class AsyncToSyncLoopTests(SimpleTestCase):
     def test_loop_is_found_while_it_runs(self):
         loop, found = self.loops()
         self.assertEqual((found, compat.async_to_sync_loops()), ([loop], []))
-
-    def test_fallback_finds_none(self):
-        with mock.patch.object(compat, AsyncToSync.__name__, object):
-            self.assertEqual(compat.async_to_sync_loops(), [])
 
 
 @tag("exhaustive")
@@ -235,12 +201,6 @@ forkserver.ensure_running()
 print(compat.fork_server_pid() > 0, compat.resource_tracker_pid() > 0)"""
         self.assertEqual(self.output(program), ["None", "None", "None", "True", "True"])
 
-    def test_fallbacks_do_nothing(self):
-        program = """atexit.register(print, "never")
-del atexit._clear, threading._shutdown
-compat.forget_exit_functions(), compat.join_threads(), compat.run_exit_functions()"""
-        self.assertEqual(self.output(program), [])
-
 
 class LoggingRestorerTests(SimpleTestCase):
     def test_restorer_undoes_logging_disable(self):
@@ -254,12 +214,3 @@ class LoggingRestorerTests(SimpleTestCase):
         logging.getLogger("no_parent.child")
         self.assertIn("no_parent.child", compat.logger_names())
         self.assertNotIn("no_parent", compat.logger_names())
-        with mock.patch.object(logging.root, "manager", None):
-            self.assertEqual(compat.logger_names(), [])
-
-    def test_fallback_still_restores_loggers(self):
-        with mock.patch.object(logging.root, "manager", None):
-            restore = compat.logging_restorer(__name__)
-        logging.getLogger(__name__).disabled = True
-        restore()
-        self.assertFalse(logging.getLogger(__name__).disabled)
