@@ -13,10 +13,6 @@ class HandlerOutcome(Exception):
     """Base of the exceptions by which a handler chooses an outcome."""
 
 
-# An alias that projects may import.
-Outcome = HandlerOutcome
-
-
 class Reject(HandlerOutcome):
     """Mark the job dead immediately, regardless of its remaining attempts."""
 

@@ -21,28 +21,14 @@ from .schedules import ScheduleAdmin
 from .subjects import RelatedJobsMixin
 from .workers import WorkerAdmin
 
-# Aliases.
-DeadLetterPages = DeadLetterAdmin
-JobPages = JobAdmin
-JobsAboutIt = RelatedJobsMixin
-QueueControlPages = QueueControlAdmin
-SchedulePages = ScheduleAdmin
-WorkerPages = WorkerAdmin
-
 __all__ = [
     "BatchAdmin",
     "DeadLetterAdmin",
-    "DeadLetterPages",
     "JobAdmin",
-    "JobPages",
-    "JobsAboutIt",
     "KeyAdmin",
     "OverviewAdmin",
     "QueueControlAdmin",
-    "QueueControlPages",
     "RelatedJobsMixin",
     "ScheduleAdmin",
-    "SchedulePages",
     "WorkerAdmin",
-    "WorkerPages",
 ]

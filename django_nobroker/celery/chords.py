@@ -42,7 +42,7 @@ def _legacy_key(group_id: str) -> str:
 
 
 def _counts_parts(backend: Any) -> bool:
-    """Return whether releases 0.3 to 0.5 also count a chord's parts in this backend."""
+    """Return whether this backend counts the parts of the chords that it keeps itself."""
     # Importing its class would require redis.
     return type(backend).__module__ == "celery.backends.redis" and celery.VERSION >= (5, 7)
 

@@ -216,7 +216,3 @@ class WorkerlessLeaser:
         lanes = sql.dialect(connection).lanes(connection, [self.queue])
         due = [lane for lane in lanes if lane.due_in <= 0]
         return sorted(due, key=lambda lane: (-lane.priority, lane.due_in))
-
-
-# A pickled Queue holds a leaser, and older pickles use this name.
-Leaser = WorkerlessLeaser

@@ -39,7 +39,7 @@ class Step(PinnedModel):
         MESSAGE = "message"
 
     id = models.BigAutoField(primary_key=True)
-    # No constraint: releases up to 0.2 and other programs delete jobs without knowing this table.
+    # No constraint: other programs delete jobs without knowing this table.
     job = models.ForeignKey(
         Job, models.DO_NOTHING, related_name="steps", db_constraint=False, db_index=False
     )

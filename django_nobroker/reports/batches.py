@@ -26,8 +26,6 @@ LABELS = {
     State.LEASED.value: gettext_lazy("%s running"),
     State.READY.value: gettext_lazy("%s waiting"),
 }
-# Batches that have no record are looked for among this many of the newest tickets.
-RECENT_TICKETS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,13 +125,4 @@ def newest(
         time = every.filter(pk=before).values("created_at")
         older = Q(created_at__lt=time) | Q(pk__lt=before)
         return list(records.filter(older, created_at__lte=time)[:most])
-    unrecorded = [] if search or subject is not None else _unrecorded(alias, most // 2)
-    return [*unrecorded, *records[: most - len(unrecorded)]]
-
-
-def _unrecorded(alias: str, most: int) -> list[BatchRecord]:
-    """Return recent batches that release 0.3 has created since the last migration."""
-    tickets = Ticket.objects.using(alias).order_by("-pk").values_list("gate", flat=True)
-    gates = dict.fromkeys(tickets[:RECENT_TICKETS])
-    ids = [gate.removeprefix(BATCH_PREFIX) for gate in gates if gate.startswith(BATCH_PREFIX)]
-    return [one for one in records_of(alias, ids[:500]) if one._state.adding][:most]
+    return list(records[:most])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,11 +9,10 @@ from typing import Any
 
 from django.db import Error
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
 
 from .. import conf
 from ..clock import Now
-from ..models import BLOCKED_TIME, TaskTotal, WorkerProcess
+from ..models import BLOCKED_TIME, TaskTotal
 from ..models.tickets import gate_of_task, task_of_gate
 from ..tasks.databases import is_same_database, job_databases
 from ..transitions.gates.holding import gates_of
@@ -22,9 +20,6 @@ from ..transitions.gates.task_controls import held_keys
 from . import figures
 from .access import is_hidden
 from .figures import Moment
-
-# The `versions` of the workers that hold no jobs themselves.
-_BEFORE_0_12 = re.compile(r"django-nobroker 0\.(\d|10|11)\.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,25 +96,14 @@ def caveats(alias: str, task: str) -> list[str]:
     """Return why jobs of a task may start although it is held in this database."""
     if (hold := hold_of(task, held_tasks(alias))) is None:
         return []
-    found, older = [], 0
+    found = []
     for other in job_databases():
         if is_hidden(other):
             continue
         try:
             there = hold if is_same_database(alias, other) else hold_of(task, held_tasks(other))
-            versions = WorkerProcess.objects.using(other).up().values_list("versions", flat=True)
-            older += sum(bool(_BEFORE_0_12.match(one)) for one in versions)
         except Error:
             there = None
         if there is None or there.label != hold.label:
             found.append(_("This doesn't apply to its jobs in the database “%s”.") % other)
-    if older:
-        text = ngettext(
-            "%s worker runs a release before 0.12, and still starts new jobs of this task. "
-            "Upgrade it, or pause the queue.",
-            "%s workers run a release before 0.12, and still start new jobs of this task. "
-            "Upgrade them, or pause the queue.",
-            older,
-        )
-        found.append(text % figures.number(older))
     return found

@@ -80,7 +80,8 @@ class Positions:
         items = self._take(size)
         step.value, step.checksum = None, self._checksum
         if len(items) == size:
-            step.value = json.dumps([LABEL, self._position, _last_checksum(items[-1])])
+            # The third value is only read if the checksum is of another position.
+            step.value = json.dumps([LABEL, self._position, None])
         return items
 
     @property

@@ -196,20 +196,12 @@ def metadata_with_place(job: Job, alias: str, result_id: str) -> str | None:
     return metadata.encode(job.metadata, job.system_metadata | place)
 
 
-def legacy_result(alias: str, result_id: str) -> str:
-    """Return the result column for such a job, which is all that release 0.2 reads.
-
-    Without it 0.2 would report the task as successful during a rolling deploy.
-    """
-    return " " + payloads.encode({"nobroker.forwarded_to": alias, "id": result_id})
-
-
 def place_of(job: Job) -> tuple[str, str] | None:
     """Return the backend that a job's task was forwarded to and its ID there, or None."""
     match job.system_metadata.get(FORWARDED):
         case {"backend": str(alias), "id": str(result_id)}:
             return alias, result_id
-    # Release 0.2 stored only `legacy_result()`. No return value starts with a space.
+    # Release 0.2 stored it in the result column. No return value starts with a space.
     if job.result and job.result.startswith(" "):
         with suppress(SerializationError):
             match payloads.decode(job.result):

@@ -33,7 +33,6 @@ class QueueFilter:
         )
 
     def __str__(self) -> str:
-        # Releases without patterns read this too, and take a pattern for the name of a queue.
         return ", ".join([*self.include, *(f"!{entry}" for entry in self.exclude)])
 
     def serves(self, queue: str) -> bool:

@@ -12,7 +12,7 @@ from functools import partial
 
 from django.db import connection
 
-from django_nobroker import Job, transitions
+from django_nobroker import Job
 from tests.concurrency.stage import PREVIOUS, QUICK, ProcessTestCase, cut_other_sessions
 
 from . import workflows
@@ -34,23 +34,14 @@ class ChaosTests(ProcessTestCase):
 
     def start_worker(self, place):
         if PREVIOUS and place == 0:
-            # It would lose a retry inside atomic(), whichever release has published the task.
-            return self.start_previous("nobroker_work", "--exclude=atomic", SETTINGS)
+            return self.start_previous("nobroker_work", SETTINGS)
         return self.manage("nobroker_work", *["--concurrency=2"] * (place == 2))
-
-    def retry_failures_of_the_previous_release(self):
-        """Its worker fails a task whose connection is dropped. An operator would retry that."""
-        said = "".join(one.said for one in self.programs if "previous" in one.log.name)
-        dead = Job.objects.dead()
-        ids = [job.pk for job in dead if job.failed_attempts.latest("pk").worker in said]
-        return transitions.requeue(dead.filter(pk__in=ids))
 
     def has_progressed(self, count):
         return Job.objects.filter(state="done").count() >= count or self.is_over()
 
     def is_over(self):
-        is_idle = set(self.states()) <= {"done", "dead", "cancelled"}
-        return is_idle and not (PREVIOUS and self.retry_failures_of_the_previous_release())
+        return set(self.states()) <= {"done", "dead", "cancelled"}
 
     def test_every_workflow_completes(self):
         self.manage("migrate", "django_celery_results").wait()

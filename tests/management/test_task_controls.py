@@ -4,8 +4,7 @@ from io import StringIO
 
 from django.test import tag
 
-from django_nobroker import __version__
-from django_nobroker.models import KeyControl, QueueControl, WorkerProcess
+from django_nobroker.models import KeyControl, QueueControl
 from django_nobroker.reports.task_controls import held_tasks
 from django_nobroker.testing import run_due
 from tests.support.commands import VerbCase, as_json, nobroker
@@ -77,12 +76,6 @@ class TaskControlTests(VerbCase):
     def test_queue_that_is_named_like_a_task_can_be_paused(self):
         add.using(queue_name=TASK).enqueue(1)
         self.assertEqual(as_json("pause", TASK)["paused"], [TASK])
-
-    def test_workers_of_older_releases_are_reported(self):
-        for version in ("0.9.0", "0.11.0", __version__):
-            versions = f"django-nobroker {version}, Django 6.0"
-            WorkerProcess.objects.create(identity=version, queues="*", versions=versions)
-        self.assertIn("2 workers run a release before 0.12", warnings("pause", "--task", TASK))
 
 
 @tag("exhaustive")

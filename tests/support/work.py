@@ -6,6 +6,7 @@ In a TestCase they work on the test's own connection, in a TransactionTestCase o
 import logging
 import threading
 import time
+from dataclasses import replace
 
 from django.db import connections
 
@@ -29,6 +30,11 @@ def worker(handler=None, queues=("default",), **options):
     """Return a worker that ends when nothing is due, unless the options say otherwise."""
     given = {"burst": True, "poll_interval": 0.01, "handle_signals": False, **options}
     return Worker.serving(WorkerOptions.checked(queues=queues, **given), handler)
+
+
+def host(worker, **fields):
+    """Change fields of a worker's `Host`."""
+    worker._hosted_by = replace(worker._hosted_by, **fields)
 
 
 def work(handler=None, queues=("default",), **options):

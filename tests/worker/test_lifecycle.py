@@ -14,7 +14,7 @@ from django_nobroker.clock import monotonic
 from django_nobroker.signals import job_done, worker_started, worker_stopped
 from django_nobroker.worker.claiming import stop_conditions
 from django_nobroker.worker.runtime import process
-from tests.support.work import eventually, run, states, work, worker
+from tests.support.work import eventually, host, run, states, work, worker
 
 
 def do_nothing(job):
@@ -72,7 +72,7 @@ class LifecycleTests(TransactionTestCase):
         for concurrency in (1, 2):
             Queue().enqueue("first", max_attempts=1)
             one = worker(handler, handle_signals=True, concurrency=concurrency)
-            one.on_start = lambda: set_handler(SIGTERM, replace(getsignal(SIGTERM)))
+            host(one, on_start=lambda: set_handler(SIGTERM, replace(getsignal(SIGTERM))))
             stats = one.run()
             self.assertEqual((stats.succeeded, stats.failed), (2, 0))
             self.assertFalse(one._latest_run.context.is_aborting)
@@ -110,7 +110,7 @@ class LifecycleTests(TransactionTestCase):
 
     def test_supervisor_gets_heartbeats_during_a_receiver(self):
         one, seen = worker(do_nothing), []
-        one.on_beat = beat = mock.Mock()
+        host(one, on_beat=(beat := mock.Mock()))
         self.connect(
             worker_started, lambda **kwargs: seen.append(eventually(lambda: beat.call_count > 2))
         )

@@ -159,21 +159,14 @@ class ByCause(JobFilter):
 
     title = gettext_lazy("cause")
     parameter_name = "cause"
-    _KEY = r"(v\d-)?[0-9a-f]{1,100}-[0-9a-f]{16}"
+    _KEY = causes.KEY_PREFIX + r"[0-9a-f]{1,100}-[0-9a-f]{16}"
 
     @property
     def keys(self) -> list[str]:
         """The keys in the chosen value."""
         return (self.value() or "").removeprefix("not.").split(".")
 
-    @property
-    def is_outdated(self) -> bool:
-        """Whether the link was made by a release that told causes apart by other rules."""
-        return not all(key.startswith(causes.KEY_PREFIX) for key in self.keys)
-
     def label(self, name: str) -> str:
-        if self.is_outdated:
-            return _("Out of date")
         return _("Other causes") if name.startswith("not") else _("No jobs left")
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:

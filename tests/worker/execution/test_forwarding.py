@@ -168,7 +168,7 @@ class ForwardingTests(Quiet, TestCase):
         self.assertEqual(result.return_value, value)
 
     @to(SHELF)
-    def test_destination_is_compatible_with_the_previous_release(self):
+    def test_destination_is_read_from_the_metadata_and_from_rows_of_0_2(self):
         self.assertEqual(self.taken(), [])
         result = samples.add.enqueue(1)
         Job.objects.update(metadata_text='{"tenant": "a"}')
@@ -177,8 +177,7 @@ class ForwardingTests(Quiet, TestCase):
         self.assertEqual(job.metadata, {"tenant": "a"})
         self.assertEqual(forwarding.place_of(job), ("broker", theirs.id))
         old = f' {{"nobroker.forwarded_to":"broker","id":"{theirs.id}"}}'
-        self.assertEqual(job.result, old)
-        Job.objects.update(metadata_text=None)
+        Job.objects.update(metadata_text=None, result=old)
         finish(theirs, 3)
         result.refresh()
         self.assertEqual(result.return_value, 3)

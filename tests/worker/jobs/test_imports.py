@@ -18,7 +18,17 @@ from django_nobroker.signals import job_done
 from django_nobroker.tasks import SUPPORTED, find_or_none, loading_if_unknown
 from django_nobroker.worker.jobs import handlers
 from tests.support.greenlets import SuspendedLoop
-from tests.support.work import DEADLINE, Background, Quiet, eventually, fresh, run, work, worker
+from tests.support.work import (
+    DEADLINE,
+    Background,
+    Quiet,
+    eventually,
+    fresh,
+    host,
+    run,
+    work,
+    worker,
+)
 
 TAGS = ["runtime"]
 
@@ -114,7 +124,7 @@ class ImportTests(Quiet, TransactionTestCase):
         self.on_import(load_model)
         job = self.enqueue()
         watched = worker(concurrency=2)
-        watched.on_progress = lambda: beats.append(None)
+        host(watched, on_progress=lambda: beats.append(None))
         run(watched)
         self.assertEqual(fresh(job).state, "done")
 
@@ -169,7 +179,7 @@ class ImportTests(Quiet, TransactionTestCase):
         self.on_import(hang)
         job = self.enqueue()
         stopping = worker(concurrency=2)
-        stopping.on_stuck = lambda *end: gave_up.set()
+        host(stopping, on_stuck=lambda *end: gave_up.set())
         run(stopping)
         self.assertEqual((found, fresh(job).state, fresh(job).attempts), ([True], "ready", 0))
 
