@@ -295,18 +295,10 @@ class NobrokerBackend(BaseTaskBackend):
     def _write(
         self, task: Task[..., Any], made: Sequence[calls.Call], options: EnqueueOptions
     ) -> list[Job]:
-        """Insert the jobs, or return the one with the key; raise QueueError if its task differs."""
+        """Insert the jobs, or return those that already have their keys."""
         from .transitions.enqueue import enqueue_texts
 
-        jobs = enqueue_texts(self.database, [call.text for call in made], options, with_times=True)
-        job = jobs[0] if jobs and not jobs[0].created else None
-        if job and job.id and (job.task, job.backend or self.alias) != (options.task, self.alias):
-            raise QueueError(
-                f"The key {options.job_id!r} in queue {options.queue} is already used by job "
-                f"{job.id}, which runs {job.task or 'a payload'}. Choose a job_id that begins "
-                "with the task's name."
-            )
-        return jobs
+        return enqueue_texts(self.database, [call.text for call in made], options, with_times=True)
 
     def _job(self, result_id: Any) -> Any:
         """Return the job that a result id names: this backend's, in the one way it is written.

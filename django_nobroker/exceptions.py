@@ -84,6 +84,10 @@ class JobMerged(NobrokerError):
     """Recorded on a job that was cancelled as the duplicate of a unique job."""
 
 
+class JobReplaced(NobrokerError):
+    """Recorded on a cancelled job whose `job_id` a newer job has taken. It can't be retried."""
+
+
 class DependencyCancelled(NobrokerError):
     """Recorded on a job that was cancelled because one of its dependencies was cancelled."""
 
@@ -98,6 +102,15 @@ class QueueError(NobrokerError, ValueError):
 
 class LeaseInTransaction(QueueError, RuntimeError):
     """Leasing inside an open transaction: a rollback would run a job that nobody leased."""
+
+
+class KeyTaken(QueueError):
+    """The `job_id` belongs to a job of another task or tenant; nothing was written."""
+
+    def __init__(self, *args: object, task: str = "") -> None:
+        super().__init__(*args)
+        # The other job's task, if that is the reason.
+        self.task = task
 
 
 class BatchNotFound(QueueError, ObjectDoesNotExist):

@@ -13,7 +13,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from .. import __version__, conf, sql, transitions
 from ..conf import APIClient
-from ..exceptions import JobNotFound, QueueError
+from ..exceptions import JobNotFound, KeyTaken, QueueError
 from ..models import FORMAT_VERSION, Job, JobQuerySet, State
 from ..policies import MOST_ATTEMPTS
 from ..transitions.enqueue import options_of
@@ -188,9 +188,12 @@ def enqueue(
         raise QueueError("This job_id is reserved for a periodic job. Choose another.")
     attempts = max_attempts or conf.current().options(queue).max_attempts
     terms = options_of(queue=queue, max_attempts=attempts, run_after=run_at, **options)
-    job = transitions.enqueue_text(sql.database(), payload or '""', terms)
-    if job.task:
-        raise Refused(409, f"This job_id belongs to a task in queue {queue}. Choose another.")
+    try:
+        job = transitions.enqueue_text(sql.database(), payload or '""', terms)
+    except KeyTaken as error:
+        owner = "a task" if error.task else "another tenant's job"
+        text = f"This job_id belongs to {owner} in queue {queue}. Choose another."
+        raise Refused(409, text) from None
     return respond({"id": job.id}, 201 if job.created else 200)
 
 

@@ -222,6 +222,7 @@ def _options(queue: str, message: dict[str, Any]) -> EnqueueOptions:
         backend=messages.BACKEND,
         subject=messages.subject(headers["id"]),
         job_id=headers["id"] if is_join else None,
+        has_own_key=True,
         # Otherwise a chord's callback would wait behind a backlog twice.
         priority=100 if is_join else _clamped(message["properties"].get("priority") or 0),
         run_after=maybe_make_aware(maybe_iso8601(eta), get_app().timezone) if eta else None,

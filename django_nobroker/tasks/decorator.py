@@ -36,6 +36,8 @@ DJANGO_OPTIONS: dict[str, Any] = {
     "backend": "default",
     "takes_context": False,
 }
+# The options that are filled in from the arguments of each job.
+TEMPLATES = ("job_id", "subject")
 
 
 class TaskOptions(PolicyOptions, total=False):
@@ -44,6 +46,8 @@ class TaskOptions(PolicyOptions, total=False):
     priority: int
     queue_name: str
     backend: str
+    job_id: str
+    subject: str
 
 
 @overload
@@ -79,15 +83,16 @@ def task(
 def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
     """Turn a module-level function into a Django task.
 
-    Takes Django's `priority`, `queue_name`, `backend` and `takes_context`, and every option of
-    `policy`.
+    Takes Django's `priority`, `queue_name`, `backend` and `takes_context`, every option of
+    `policy`, and a `job_id` and a `subject` with placeholders.
 
     Raises TypeError for an unknown option, or one that a `@policy` below sets to another value.
     Raises QueueError for an invalid policy, and InvalidTask if the backend refuses the task.
     """
     if not SUPPORTED:
         raise ImproperlyConfigured(INSTALL_BACKPORT)
-    policies.refuse_unknown("@task", options, (*DJANGO_OPTIONS, *policies.OPTIONS))
+    policies.refuse_unknown("@task", options, (*DJANGO_OPTIONS, *TEMPLATES, *policies.OPTIONS))
+    templates = {name: options.pop(name) for name in TEMPLATES if name in options}
     fields = {name: options.pop(name, default) for name, default in DJANGO_OPTIONS.items()}
 
     def define(function: Callable[..., Any]) -> Any:
@@ -100,6 +105,8 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
             policies.extend(function, options)
         kind = task_backends[fields["backend"]].task_class
         # A backend with a class of its own may depend on it. All others can run ours.
-        return (JobTask if kind is Task else kind)(func=function, run_after=None, **fields)
+        kind = JobTask if kind is Task else kind
+        own = templates if issubclass(kind, JobTask) else {}
+        return kind(func=function, run_after=None, **fields, **own)
 
     return define if function is None else define(function)

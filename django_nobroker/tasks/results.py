@@ -16,7 +16,13 @@ from django.conf import settings
 from django.utils import timezone
 
 from .. import compat, tasks
-from ..exceptions import DependencyCancelled, JobExpired, SerializationError, UnknownTask
+from ..exceptions import (
+    DependencyCancelled,
+    JobExpired,
+    JobReplaced,
+    SerializationError,
+    UnknownTask,
+)
 from ..models import Attempt, Job, State
 from ..values import payloads
 from ..values.failures import Failure
@@ -26,7 +32,9 @@ from .framework import Task, TaskError, TaskResult, TaskResultStatus
 from .job_task import JobTask
 
 # The reasons for which a job is cancelled without anybody asking for it.
-REASONS = {Failure.of(kind()).error_class for kind in (JobExpired, DependencyCancelled)}
+REASONS = {
+    Failure.of(kind()).error_class for kind in (JobExpired, JobReplaced, DependencyCancelled)
+}
 STATUS = {
     State.READY.value: TaskResultStatus.READY,
     State.LEASED.value: TaskResultStatus.RUNNING,
@@ -55,14 +63,14 @@ class AttemptError(TaskError):  # type: ignore[misc]  # stubs do not know it is 
 def enqueued(
     jobs: Sequence[Job], task: Task[..., Any], made: Sequence[Call], backend: str
 ) -> list[TaskResult[..., Any]]:
-    """Return the results of new jobs, or that of the job which already had the key."""
-    if jobs and not jobs[0].created and jobs[0].holds("created_at"):
-        return [read(jobs[0])]
+    """Return the results of new jobs, and of the jobs that already had their keys."""
     ready, is_aware = TaskResultStatus.READY, settings.USE_TZ
     # If the caller's transaction is too old to see the job that has the key, its id is unknown.
     times = [job.created_at if job.created else None for job in jobs]
     return [
-        compat.unvalidated(
+        read(job)
+        if not job.created and job.holds("created_at")
+        else compat.unvalidated(
             TaskResult,
             task=task,
             id=str(job.id or ""),

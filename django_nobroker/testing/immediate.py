@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 # Whether an ImmediateBackend is running a task, which called us.
 _in_task = ContextVar("nobroker_in_task", default=False)
 # Columns of a job that a task with its context can read.
-CONTEXT_COLUMNS = ("queue", "priority", "max_attempts", "job_id", "subject")
+CONTEXT_COLUMNS = ("queue", "priority", "max_attempts")
 
 
 class ImmediateBackend(NobrokerBackend):
@@ -69,6 +69,7 @@ class ImmediateBackend(NobrokerBackend):
     ) -> list[Job]:
         from ..middleware import chain
         from ..models import Job, State
+        from ..transitions.enqueue import filled
         from ..transitions.gates.issuing import keyed_tickets
 
         texts = [call.text for call in made]
@@ -76,6 +77,7 @@ class ImmediateBackend(NobrokerBackend):
         if options.gates is not None:
             keyed_tickets(options.gates, new, texts)
         values = chain.collect_metadata() if options.metadata is None else options.metadata
+        job_ids, subjects = filled(options, "job_id", texts), filled(options, "subject", texts)
         now = datetime.now(UTC)
         jobs = [
             Job(
@@ -91,9 +93,11 @@ class ImmediateBackend(NobrokerBackend):
                 snoozes=0,
                 lease_losses=0,
                 leased_by="",
+                job_id=job_id,
+                subject=subject,
                 **{name: new.columns[name] for name in CONTEXT_COLUMNS},
             )
-            for text in texts
+            for text, job_id, subject in zip(texts, job_ids, subjects, strict=True)
         ]
         self._jobs.update((str(job.id), job) for job in jobs)
         return jobs

@@ -17,35 +17,40 @@ from functools import lru_cache, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
-from django.db import DatabaseError, connections, models, transaction
+from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.functional import cached_property
 
 from .. import compat, conf, sql
 from ..clock import Ahead
-from ..exceptions import QueueError, SerializationError
+from ..exceptions import KeyTaken, QueueError, SerializationError
 from ..gates import Gates, override
 from ..integrations import adapters, telemetry
 from ..middleware import chain
-from ..models import Job, State
+from ..models import Job
 from ..policies import ON_DEAD, TIMEOUT, checked_attempts, checked_limit, policy_of
 from ..signals import job_enqueued
-from ..sql.rows import instance
 from ..tasks import forwarding
 from ..values import metadata, payloads
 from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
 from ..values.keys import checked_key, subject_of
+from ..values.templates import Template
+from . import job_ids
 from .conflicts import despite_cursor, retry_on_conflict
 from .gates.inbox import are_blocked
 from .gates.issuing import Issuer, resolve
+from .moves import SET_SUBJECT
 from .notifications import GATES, announce, lane_name
+from .placeholders import Placeholders
 
 if TYPE_CHECKING:
     from ..tasks.framework import Task
 
 logger = logging.getLogger("django_nobroker")
 
-MAX_TRIES = 5
+_SHARED_KEY = (
+    'A job_id identifies a single job. Name an argument in it, as in "news:{user_id}", or omit it.'
+)
 Insert = Callable[[BaseDatabaseWrapper, "EnqueueOptions", sql.NewJobs, list[str]], list[Job]]
 
 
@@ -60,6 +65,8 @@ class EnqueueOptions:
     run_after: datetime | None = None
     expires: Expires | None = None
     job_id: str | None = None
+    # Whether the package has chosen `job_id`, as for the slot of a schedule.
+    has_own_key: bool = False
     subject: str | models.Model | None = None
     task: str = ""
     backend: str = ""
@@ -161,7 +168,19 @@ def on_commit(write: Callable[[EnqueueOptions], object], options: EnqueueOptions
     # By then the caller may have left the context that middleware records, such as a tenant.
     options = replace(options, metadata=deepcopy(chain.collect_metadata()))
     _with_metadata(options.new, options)
-    transaction.on_commit(lambda: write(options), using=conf.current().commit_database)
+    alias = conf.current().commit_database
+    is_later = connections[alias].in_atomic_block
+
+    def commit() -> None:
+        try:
+            write(options)
+        except KeyTaken:
+            if not is_later:
+                raise
+            # An error would make Django drop the callbacks that follow, and their jobs.
+            logger.exception("A job was not enqueued on commit.", extra={"queue": options.queue})
+
+    transaction.on_commit(commit, using=alias)
 
 
 def enqueue(alias: str, payload: Any, options: EnqueueOptions) -> Job:
@@ -198,21 +217,14 @@ def enqueue_texts(
     has the key, and that nobody else writes one. `with_times` loads `created_at` even where that
     takes a second query.
     """
-    new, connection = options.new, connections[alias]
+    options.new  # noqa: B018 - checks the options
+    connection = connections[alias]
     if not texts:
         return []
-    is_keyed = options.job_id is not None and not is_free
-    if is_keyed and len(texts) > 1:
-        raise QueueError(
-            "A job_id identifies a single job. Omit it, or enqueue these jobs one by one."
-        )
-    insert: Insert = _insert_keyed if is_keyed else _insert
-    if with_times and not connection.features.can_return_columns_from_insert:
-        insert = partial(_insert_and_load_times, insert)
-    if gates := resolve(options.gates, new, texts):
-        insert = partial(_insert_gated, insert, gates)
-    insert = partial(despite_cursor, insert)
-
+    if isinstance(options.job_id, Template):
+        write = partial(enqueue_texts, alias, signal=signal, with_times=with_times)
+        return _enqueue_each(alias, texts, options, write)
+    insert, new = _insertion(connection, options, texts, is_free=is_free, with_times=with_times)
     if telemetry.is_on() and not adapters.is_traced("opentelemetry", options.task, options.backend):
         jobs = telemetry.send(
             options.queue,
@@ -235,6 +247,61 @@ def enqueue_texts(
     if signal and jobs[0].created:
         signal_enqueued(alias, jobs)
     return jobs
+
+
+def _insertion(
+    connection: BaseDatabaseWrapper,
+    options: EnqueueOptions,
+    texts: list[str],
+    *,
+    is_free: bool,
+    with_times: bool,
+) -> tuple[Insert, sql.NewJobs]:
+    """Return the function that writes these jobs with all that they need, and their columns."""
+    new = options.new
+    is_keyed = options.job_id is not None and not is_free
+    if is_keyed and len(texts) > 1:
+        raise QueueError(_SHARED_KEY)
+    insert: Insert = _insert_keyed if is_keyed else _insert
+    if isinstance(options.subject, Template):
+        subjects = filled(options, "subject", texts)
+        new = new.with_columns(subject=subjects[0])
+        if len(set(subjects)) > 1:
+            insert = partial(_insert_with_subjects, insert, subjects)
+    if with_times and not connection.features.can_return_columns_from_insert:
+        insert = partial(_insert_and_load_times, insert)
+    if gates := resolve(options.gates, new, texts):
+        insert = partial(_insert_gated, insert, gates)
+    return partial(despite_cursor, insert), new
+
+
+def filled(options: EnqueueOptions, name: str, texts: Sequence[str]) -> list[str | None]:
+    """Return the "job_id" or the "subject" of the job with each payload, or raise QueueError."""
+    if not isinstance(template := getattr(options, name), Template):
+        return [options.new.columns[name]] * len(texts)
+    fill = getattr(Placeholders(options.new.columns), name)
+    return [fill(template, text) for text in texts]
+
+
+def _enqueue_each(
+    alias: str,
+    texts: list[str],
+    options: EnqueueOptions,
+    write: Callable[[list[str], EnqueueOptions], list[Job]],
+) -> list[Job]:
+    """Enqueue jobs that each have their own key, all or none."""
+    keys = filled(options, "job_id", texts)
+    if len(texts) == 1:
+        return write(texts, replace(options, job_id=keys[0]))
+    if options.job_id in keys:
+        raise QueueError(_SHARED_KEY)
+
+    def write_all() -> list[Job]:
+        with transaction.atomic(using=alias):
+            pairs = zip(texts, keys, strict=True)
+            return [write([text], replace(options, job_id=key))[0] for text, key in pairs]
+
+    return retry_on_conflict(alias, write_all)
 
 
 def _with_metadata(new: sql.NewJobs, options: EnqueueOptions) -> sql.NewJobs:
@@ -295,7 +362,9 @@ def _insert_and_load_times(
 
 
 def check_gates_on_commit(alias: str, options: EnqueueOptions, texts: Sequence[str]) -> None:
-    """Raise now the QueueError that `on_commit` would raise later because of gates."""
+    """Raise now the QueueError that `on_commit` would raise later because of gates or keys."""
+    for name in ("job_id", "subject"):
+        filled(options, name, texts)
     if gates := resolve(options.gates, options.new, texts):
         if gates.batch is not None:
             raise QueueError(
@@ -329,21 +398,28 @@ def _insert_gated(
 def _insert_keyed(
     connection: BaseDatabaseWrapper, options: EnqueueOptions, new: sql.NewJobs, texts: list[str]
 ) -> list[Job]:
-    alias = connection.alias
-    for _ in range(MAX_TRIES):
-        if created := _try_key(connection, new, texts[0]):
-            _announce(connection, options, new)
-            return [created]
-        if found := _existing(alias, options):
-            return [found]
-        # The job with this key was deleted in between; or it is newer than our snapshot, which will
-        # never show it.
-    if connection.in_atomic_block:
-        return [_unseen(alias, options)]
-    raise QueueError(
-        f"The key {options.job_id!r} in queue {options.queue} is being reused concurrently. "
-        "Try again."
-    )
+    job = job_ids.insert(connection, new, texts[0], is_own=options.has_own_key)
+    if job.created:
+        _announce(connection, options, new)
+    return [job]
+
+
+def _insert_with_subjects(
+    insert: Insert,
+    subjects: list[str | None],
+    connection: BaseDatabaseWrapper,
+    options: EnqueueOptions,
+    new: sql.NewJobs,
+    texts: list[str],
+) -> list[Job]:
+    # One INSERT has one subject, and a second statement is faster than one for each job.
+    with nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias):
+        jobs = insert(connection, options, new.with_columns(subject=None), texts)
+        for job, subject in zip(jobs, subjects, strict=True):
+            job.subject = subject
+        rows = [(job.id, job.fence, job.subject) for job in jobs]
+        sql.dialect(connection).move(connection, SET_SUBJECT, rows)
+    return jobs
 
 
 def signal_enqueued(alias: str, jobs: Sequence[Job]) -> None:
@@ -371,42 +447,3 @@ def load_times(alias: str, jobs: Sequence[Job]) -> None:
     for job in jobs:
         if job.id in times:
             job.created_at, job.available_at = times[job.id]
-
-
-def _try_key(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str) -> Job | None:
-    """Insert; return None if the key is taken, even by a job that our snapshot does not show."""
-    dialect = sql.dialect(connection)
-    try:
-        return retry_on_conflict(
-            connection.alias, lambda: dialect.insert_keyed(connection, new, text)
-        )
-    except DatabaseError as error:
-        # The other job is newer than our snapshot.
-        if dialect.is_newer_row(error):
-            return None
-        raise
-
-
-def _existing(alias: str, options: EnqueueOptions) -> Job | None:
-    """Return the job that has the key, with `created` False, or None if there is none to see."""
-    found = Job.objects.using(alias).with_key(options.queue, options.job_id).first()
-    if found is None:
-        return None
-    found.created = False
-    if found.state in {State.DEAD, State.CANCELLED}:
-        logger.warning(
-            "Job %s in queue %s is %s, so enqueueing its key %r again has no effect. Requeue or "
-            "discard it.",
-            found.id,
-            found.queue,
-            found.state,
-            found.job_id,
-            extra={"job_id": found.id, "queue": found.queue},
-        )
-    return found
-
-
-def _unseen(alias: str, options: EnqueueOptions) -> Job:
-    """Return a job without an id, for one that is newer than our snapshot."""
-    known = {"id": None, "queue": options.queue, "job_id": options.job_id, "created": False}
-    return instance(alias, known)

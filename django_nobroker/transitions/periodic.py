@@ -416,6 +416,7 @@ def _enqueue_options(schedule: Schedule, slot: datetime) -> EnqueueOptions:
         "priority": schedule.priority,
         "max_attempts": schedule.max_attempts or options.max_attempts,
         "job_id": key_of(schedule.name, slot),
+        "has_own_key": True,
         "subject": schedule.subject,
         # A periodic job has no caller whose context middleware could record.
         "metadata": {},

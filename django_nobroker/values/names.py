@@ -23,6 +23,13 @@ def of_subject(subject: str) -> list[str]:
     return [f"{other}:{pk}" for other in labels] or [subject]
 
 
+def as_stored(subject: str) -> str:
+    """Return a subject such as "auth.User:7" as it is stored for an instance of that model."""
+    label, colon, pk = subject.partition(":")
+    is_model = colon and label.lower() in _proxy_labels(len(apps.get_models()))
+    return f"{label.lower()}:{pk}" if is_model else subject
+
+
 @lru_cache(1)
 def _proxy_labels(count: int) -> dict[str, list[str]]:
     """Group the labels of models by their concrete model. `count` invalidates the cache."""

@@ -89,7 +89,7 @@ class KeyRaceTests(TransactionTestCase):
         self.assertFalse(rival.is_alive(), "the second one still waits")
         self.assertIsNone(rival.error)
         self.assertTrue(Group.objects.filter(name="second").exists())
-        [job] = Job.objects.all()
+        [job] = Job.objects.filter(state="ready")
         return first, rival.job, job
 
     @tag("smoke")
@@ -102,6 +102,14 @@ class KeyRaceTests(TransactionTestCase):
         _, second, job = self.race(Rival(), commit=False)
         self.assertEqual((job.id, job.payload), (second.id, "second"))
         self.assertTrue(second.created)
+
+    def test_only_one_replaces_a_cancelled_job(self):
+        old = Queue("work").enqueue("old", job_id="key")
+        Queue("work").cancel("key")
+        first, second, job = self.race(Rival(), commit=True)
+        self.assertEqual((job.id, job.payload), (first.id, "first"))
+        self.assertEqual((second.id, second.created), (first.id, False))
+        self.assertNotEqual(first.id, old.id)
 
     def test_old_snapshot_still_detects_the_duplicate(self):
         if connection.vendor == "sqlite":

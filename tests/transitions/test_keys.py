@@ -1,4 +1,4 @@
-"""A key names one job of its queue, whatever its state."""
+"""A key names one job of its queue."""
 
 from enum import Enum
 
@@ -13,8 +13,9 @@ from tests.support.rows import alter
 
 
 class KeyTests(TestCase):
-    def test_duplicate_key_returns_the_existing_job_in_any_state(self):
+    def test_duplicate_key_returns_the_existing_job_in_any_state_once_it_has_started(self):
         first = Queue().enqueue({"n": 1}, job_id="key")
+        alter(first, started_at=now())
         for state in ("ready", "leased", "done", "dead", "cancelled"):
             ends = {"finished_at": now() if state in {"done", "dead", "cancelled"} else None}
             alter(first, state=state, lease_expires_at=now() if state == "leased" else None, **ends)
@@ -48,7 +49,7 @@ class KeyTests(TestCase):
     def test_duplicate_of_a_dead_or_cancelled_job_is_logged(self):
         job = Queue("emails").enqueue({}, job_id="key")
         for state in ("dead", "cancelled"):
-            alter(job, state=state, finished_at=now())
+            alter(job, state=state, started_at=now(), finished_at=now())
             with self.assertLogs("django_nobroker", "WARNING") as logs:
                 Queue("emails").enqueue({}, job_id="key")
             self.assertIn(state, logs.output[0])

@@ -21,6 +21,7 @@ from ...reports.access import may
 from ...reports.jobs import steps
 from ...reports.jobs.states import status_of
 from ...transitions import termination
+from ...transitions.moves import REPLACED
 from ..display import cells
 from ..operations import (
     CANCEL,
@@ -57,6 +58,7 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         and (operation is not STOP or _may_still_run(job))
         and not (is_due and operation is RUN_NOW)
         and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
+        and not (operation is RETRY and job.error_class == REPLACED["error_class"])
         and (operation is not SKIP or _is_skippable(job))
     ]
 

@@ -9,6 +9,7 @@ from django.utils.translation import ngettext_lazy
 
 from ...models import JobQuerySet, State
 from ...transitions.moves import EXPIRED as EXPIRED_COLUMNS
+from ...transitions.moves import REPLACED as REPLACED_COLUMNS
 from ...transitions.operate import cancelled_before_its_time
 from ..figures import counted
 
@@ -19,6 +20,7 @@ HELD = Q(state=State.CANCELLED) & ~Q(leased_by="")
 # Nobody has cancelled these: another job does the work of a duplicate, and an expired job is late.
 MERGED = Q(state=State.CANCELLED, merged_into__isnull=False)
 EXPIRED = Q(state=State.CANCELLED, error_class=EXPIRED_CLASS)
+REPLACED = Q(state=State.CANCELLED, error_class=REPLACED_COLUMNS["error_class"])
 
 _HELD_TEXT = ngettext_lazy(
     "%(count)s job may have started before it was cancelled, so it may run twice.",
@@ -35,6 +37,11 @@ _EXPIRED_TEXT = ngettext_lazy(
     "%(count)s jobs had expired, so they will run late.",
     "number",
 )
+_REPLACED_TEXT = ngettext_lazy(
+    "%(count)s job stays cancelled, because a newer job has taken its job_id.",
+    "%(count)s jobs stay cancelled, because newer jobs have taken their job_id.",
+    "number",
+)
 
 
 class Cancelled(NamedTuple):
@@ -43,14 +50,16 @@ class Cancelled(NamedTuple):
     held: int
     merged: int
     expired: int
+    replaced: int
     scheduled: int
 
     def cautions(self) -> list[str]:
-        """Return a sentence for each kind of job that a retry may run twice or too late."""
+        """Return a sentence for each kind of job that a retry may run twice, late or not at all."""
         texts = [
             (_HELD_TEXT, self.held),
             (_MERGED_TEXT, self.merged),
             (_EXPIRED_TEXT, self.expired),
+            (_REPLACED_TEXT, self.replaced),
         ]
         return [counted(text, count) for text, count in texts if count]
 
@@ -62,6 +71,7 @@ def count_cancelled(jobs: JobQuerySet) -> Cancelled:
         held=Count("pk", filter=HELD),
         merged=Count("pk", filter=MERGED),
         expired=Count("pk", filter=EXPIRED),
+        replaced=Count("pk", filter=REPLACED),
     )
     # Django can't aggregate by this subquery if an admin's queryset is distinct or grouped.
     scheduled = cancelled.filter(cancelled_before_its_time()).count()

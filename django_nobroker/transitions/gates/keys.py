@@ -104,10 +104,14 @@ class Keys(Formatter):
 
 def gate_name(kind: str, key: str) -> str:
     """Return the name of the gate for a formatted key."""
-    name = f"{kind}:{key}"
-    if len(name) > GATE_LENGTH or not name.isprintable():
+    return fitted(f"{kind}:{key}", GATE_LENGTH)
+
+
+def fitted(name: str, length: int) -> str:
+    """Return a name that every database can store, and that stands for this one alone."""
+    if len(name) > length or not name.isprintable():
         suffix = f"… {_digest(name)}"
-        name = "".join(filter(str.isprintable, name))[: GATE_LENGTH - len(suffix)] + suffix
+        name = "".join(filter(str.isprintable, name))[: length - len(suffix)] + suffix
     return name
 
 

@@ -113,10 +113,8 @@ def enqueue(history, name, count=1, rollback=False, **given):
 
 
 def _is_job_id_of_other_task(ledger, options):
-    return options.job_id and any(
-        job.options.job_id == options.job_id and job.options.task != options.task
-        for job in ledger.find(who=options.queue)
-    )
+    holder = ledger.holder_of(options)
+    return holder and holder.options.task != options.task
 
 
 def _find_parents(ledger, names):
@@ -160,8 +158,12 @@ def _insert(history, names, options, keywords):
 
 def _record(ledger, ids, names, options, parents=()):
     ledger.check(Moment.ENQUEUE, options, ids)
+    holder = ledger.holder_of(options)
     for pk, name in zip(ids, names, strict=True):
         ledger.jobs.setdefault(pk, Entry(pk, name, options, parents, ledger.now))
+    if holder and holder.pk not in ids:
+        holder.is_replaced = True
+        ledger.observe(Request("cancel", [holder]))
     return [ledger.jobs[pk] for pk in ids]
 
 

@@ -1,0 +1,125 @@
+"""Inserts a job with a `job_id`, and decides what it means if another job has that key.
+
+The new call is a duplicate, even if its arguments differ, as those of a redelivered webhook may.
+But a job that will never start gives up its key, and the key of other work is refused.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from django.db import DatabaseError, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from .. import sql
+from ..clock import Now
+from ..exceptions import KeyTaken, QueueError, SerializationError
+from ..models import Job, State
+from ..sql.rows import instance
+from ..values import names
+from .conflicts import retry_on_conflict
+from .moves import REPLACED
+from .placeholders import Placeholders
+from .times import database_time
+
+logger = logging.getLogger("django_nobroker")
+
+MAX_TRIES = 5
+# A merged duplicate is cancelled too, but another job does its work.
+_NEVER_STARTED = {"started_at": None, "leased_by": "", "attempts": 0, "merged_into": None}
+
+
+def insert(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str, *, is_own: bool) -> Job:
+    """Insert a job, or return the one that has its key with `created` False; raises KeyTaken.
+
+    `is_own` says that the package has chosen the key, which then alone identifies the work.
+    """
+    queue, key = new.columns["queue"], new.columns["job_id"]
+    write = partial(sql.dialect(connection).insert_keyed, connection, new, text)
+    for _ in range(MAX_TRIES):
+        if created := _attempt(connection, write):
+            return created
+        found = Job.objects.using(connection.alias).with_key(queue, key).first()
+        if found is None:
+            # It was deleted in between, or is newer than our snapshot, which will never show it.
+            continue
+        found.created = False
+        if is_own:
+            return found
+        _check_owner(found, new.columns)
+        if not _may_be_replaced(found):
+            _warn_of_dropped_call(found, new.columns, text)
+            return found
+        if created := _attempt(connection, partial(_replace, found, write)):
+            return created
+    if connection.in_atomic_block:
+        unseen = {"id": None, "queue": queue, "job_id": key, "created": False}
+        return instance(connection.alias, unseen)
+    raise QueueError(f"The key {key!r} in queue {queue} is being reused concurrently. Try again.")
+
+
+def _attempt(connection: BaseDatabaseWrapper, write: Callable[[], Job | None]) -> Job | None:
+    """Return None if the key is taken, even by a job that our snapshot does not show."""
+    try:
+        return retry_on_conflict(connection.alias, write)
+    except DatabaseError as error:
+        if sql.dialect(connection).is_newer_row(error) and not connection.needs_rollback:
+            return None
+        raise
+
+
+def _check_owner(found: Job, columns: Mapping[str, Any]) -> None:
+    """Raise KeyTaken if the job with the key is another tenant's or another task's."""
+    taken = f"The key {found.job_id!r} in queue {found.queue} is already used by"
+    with suppress(SerializationError):
+        tenants = Placeholders(columns).tenant, found.metadata.get("tenant")
+        if len({str(tenant) for tenant in tenants if tenant not in (None, "")}) > 1:
+            raise KeyTaken(f"{taken} another tenant's job. Include the tenant in the job_id.")
+    task, backend = columns["task"], columns["backend"]
+    is_same_task = found.task == task or (task and found.task in names.of_task(task))
+    if not is_same_task or (backend and found.backend not in ("", backend)):
+        raise KeyTaken(
+            f"{taken} job {found.id}, which runs {found.task or 'a payload'}. Choose a job_id that "
+            "begins with the name of the work.",
+            task=found.task,
+        )
+
+
+def _may_be_replaced(found: Job) -> bool:
+    """Return whether a job was cancelled or has expired, and has never started."""
+    if any(getattr(found, name) != value for name, value in _NEVER_STARTED.items()):
+        return False
+    if found.state == State.READY and found.expires_at is not None:
+        # While no worker runs, nothing cancels the expired jobs.
+        return found.expires_at <= database_time(str(found._state.db))
+    return found.state == State.CANCELLED
+
+
+def _replace(found: Job, write: Callable[[], Job | None]) -> Job | None:
+    """Move the key from such a job to a new one. Return None if that job has changed."""
+    alias = str(found._state.db)
+    row = Job.objects.using(alias).filter(pk=found.pk, job_id=found.job_id, **_NEVER_STARTED)
+    with transaction.atomic(using=alias):
+        if found.state == State.READY:
+            row.filter(state=State.READY, expires_at__lte=Now()).cancel()
+        is_free = row.filter(state=State.CANCELLED).update(job_id=None, **REPLACED)
+        return write() if is_free else None
+
+
+def _warn_of_dropped_call(found: Job, columns: Mapping[str, Any], text: str) -> None:
+    if found.state in (State.DEAD, State.CANCELLED):
+        problem = f"is {found.state}. Retry or discard it"
+    elif not Placeholders(columns).are_same(text, found.payload_text):
+        problem = "has other arguments. To run both, put what differs into the job_id"
+    else:
+        return
+    logger.warning(
+        "A call was dropped as a duplicate of %s, which %s.",
+        found,
+        problem,
+        extra={"job_id": found.id, "queue": found.queue},
+    )

@@ -1,0 +1,136 @@
+"""Placeholders in a `job_id` and a subject."""
+
+from unittest import skipUnless
+
+from django.contrib.auth.models import Permission, User
+from django.db import connection
+from django.test import TestCase, override_settings
+from django.test.utils import CaptureQueriesContext
+
+from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
+from django_nobroker.tasks import SUPPORTED
+from tests.support.dialects import needs_own_sql
+
+TAGS = ["locks", "writes", "inserts"]
+USERS = [([1], {}), ([], {"user_id": 2}), ([3], {})]
+
+
+def announce(user_id, kind="news", api_key=None):
+    pass
+
+
+if SUPPORTED:
+
+    @task(takes_context=True)
+    def mail(context, user_id, kind="news", api_key=None):
+        return context.job.subject
+
+    @task(job_id="digest:{user_id}", subject="auth.User:{user_id}")
+    def digest(user_id):
+        pass
+
+
+def stored(column):
+    return list(Job.objects.order_by("pk").values_list(column, flat=True))
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class JobIdTests(TestCase):
+    def test_each_call_gets_its_own_key(self):
+        for user_id in (1, 2, 1):
+            mail.using(job_id="{kind}:{user_id}").enqueue(user_id)
+        Queue().enqueue({"order": {"id": 7}}, job_id="order:{order[id]}")
+        self.assertEqual(stored("job_id"), ["news:1", "news:2", "order:7"])
+
+    def test_enqueue_many_returns_the_existing_jobs_in_their_places(self):
+        second = digest.enqueue(2)
+        with Batch() as batch:
+            results = digest.using(batch=batch, priority=5).enqueue_many(USERS)
+        self.assertEqual(stored("job_id"), ["digest:2", "digest:1", "digest:3"])
+        self.assertEqual([result.id == second.id for result in results], [False, True, False])
+        self.assertEqual(batch.progress().total, 3)
+
+    def test_enqueue_many_writes_nothing_if_one_key_is_taken(self):
+        Queue().enqueue(None, job_id="digest:3")
+        self.assertRaises(KeyTaken, digest.enqueue_many, USERS)
+        self.assertEqual(stored("job_id"), ["digest:3"])
+
+    def test_braces_that_name_no_parameter_stay_text(self):
+        keys = ["{userid}", "{{user_id}}", '{"a": 1}', "{", "}{}", "{0.__class__}"]
+        for key in keys:
+            mail.using(job_id=key).enqueue(1)
+        self.assertEqual(stored("job_id"), keys)
+        with self.assertRaisesMessage(QueueError, "identifies a single job"):
+            mail.using(job_id="news:{userid}").enqueue_many(USERS)
+
+    def test_attributes_and_widths_are_refused(self):
+        for key in ("{user_id.__class__}", "{user_id:>999999999}", "{user_id!r}"):
+            with self.subTest(key), self.assertRaisesMessage(QueueError, "Write {user_id} or"):
+                mail.using(job_id=key).enqueue(1)
+
+    def test_long_and_unprintable_values_give_distinct_keys(self):
+        for value in ("x" * 300, "x" * 301, "\0", "", "\0"):
+            mail.using(job_id="{user_id}").enqueue(value)
+        self.assertEqual(Job.objects.count(), 4)
+
+    def test_secret_is_not_stored_in_the_key_or_the_subject(self):
+        mail.using(job_id="{api_key}", subject="{api_key}").enqueue(1, api_key="made-up")
+        self.assertNotIn("made-up", str(stored("job_id") + stored("subject")))
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class SubjectTests(TestCase):
+    SUBJECTS = ["auth.user:1", "auth.user:2", "auth.user:3"]
+
+    def test_each_job_gets_its_own_subject(self):
+        for gates in ({}, {"limit": Limit(1)}):
+            Job.objects.all().delete()
+            mail.using(subject="auth.user:{user_id}", **gates).enqueue_many(USERS)
+            self.assertEqual(stored("subject"), self.SUBJECTS)
+
+    def test_payload_fills_in_the_subject(self):
+        jobs = Queue().enqueue_many([{"id": n} for n in (1, 2, 3)], subject="auth.user:{id}")
+        self.assertEqual([job.subject for job in jobs], self.SUBJECTS)
+
+    def test_jobs_of_one_user_can_be_cancelled(self):
+        digest.enqueue_many(USERS)
+        self.assertEqual(Job.objects.about(User(pk=2)).cancel(), 1)
+        self.assertEqual(stored("state"), ["ready", "cancelled", "ready"])
+
+    @needs_own_sql
+    def test_subjects_take_no_statement_for_each_job(self):
+        with CaptureQueriesContext(connection) as queries:
+            mail.using(subject="user:{user_id}").enqueue_many([([n], {}) for n in range(100)])
+        self.assertLess(len(queries), 10)
+
+    def test_misspelt_name_is_refused_before_the_commit(self):
+        for enqueue in ("enqueue", "enqueue_on_commit"):
+            with self.assertRaisesMessage(QueueError, "{userid} in 'user:{userid}' is not an"):
+                getattr(mail.using(subject="user:{userid}"), enqueue)(1)
+
+    def test_other_braces_stay_text(self):
+        texts = ['{"a": 1}', "{3F2504E0-4F89-11D3-9A0C-0305E82C3301}", "{{user_id}}"]
+        for subject in (*texts, Permission(pk="{x}")):
+            mail.using(subject=subject).enqueue(1)
+        self.assertEqual(stored("subject"), [*texts, "auth.permission:{x}"])
+
+    def test_stored_subject_is_not_filled_in_again(self):
+        result = mail.using(subject="user:{user_id}").enqueue("{kind}")
+        mail.get_result(result.id).task.using(priority=1).enqueue(1)
+        self.assertEqual(stored("subject"), ["user:{kind}"] * 2)
+
+    @override_settings(TASKS={"default": {"BACKEND": "django_nobroker.testing.ImmediateBackend"}})
+    def test_immediate_backend_fills_it_in(self):
+        self.assertEqual(mail.using(subject="user:{user_id}").enqueue(1).return_value, "user:1")
+
+
+@skipUnless(SUPPORTED, "needs a tasks framework")
+class DecoratorTests(TestCase):
+    def test_misspelt_name_is_refused_at_import(self):
+        for option in ("job_id", "subject"):
+            with self.assertRaisesMessage(QueueError, "is not an argument of announce"):
+                task(announce, **{option: "user:{userid}"})
+
+    def test_job_id_that_all_calls_would_share_is_refused(self):
+        with self.assertRaisesMessage(QueueError, "every call of announce() would be a duplicate"):
+            task(announce, job_id="news")
