@@ -6,7 +6,6 @@ from datetime import timedelta
 
 from .exceptions import Interrupted, QueueError, Terminated
 from .values.arguments import seconds_of
-from .values.failures import members_of
 
 
 class HandlerOutcome(Exception):
@@ -39,32 +38,19 @@ class Snooze(HandlerOutcome):
         super().__init__(f"snoozed for {self.seconds:g} s")
 
 
-class _DefaultDelay(float):
-    """A delay of zero that the caller has not chosen."""
-
-
-_DEFAULT_DELAY = _DefaultDelay()
-
-
 class Retry(HandlerOutcome):
-    """Fail the attempt, and try again after `delay` seconds, or after the backoff if it is None.
-
-    Without `delay`, the job is retried at once, and the worker logs a warning.
-    """
+    """Fail the attempt, and try again after `delay` seconds, or by default after the backoff."""
 
     # For a subclass that does not call this constructor.
-    delay: float | None = _DEFAULT_DELAY
+    delay: float | None = None
 
     def __init__(
         self,
         reason: object = "retry asked for by its handler",
         *,
-        delay: float | timedelta | None = _DEFAULT_DELAY,
+        delay: float | timedelta | None = None,
     ) -> None:
-        if delay is None or isinstance(delay, _DefaultDelay):
-            self.delay = delay
-        else:
-            self.delay = seconds_of(delay, "Retry(delay=...)")
+        self.delay = None if delay is None else seconds_of(delay, "Retry(delay=...)")
         super().__init__(reason)
 
 
@@ -92,11 +78,3 @@ class Skip(HandlerOutcome):
 def is_failure(error: BaseException) -> bool:
     """Return whether an attempt that ends with this error has failed, and is not just put off."""
     return not issubclass(type(error), Skip | Snooze | Suspend | Interrupted | Terminated)
-
-
-def lacks_delay(error: BaseException) -> bool:
-    """Return whether the error is a Retry that was given no delay, or a group of such."""
-    return all(
-        isinstance(member, Retry) and isinstance(member.delay, _DefaultDelay)
-        for member in members_of(error)
-    )

@@ -19,7 +19,7 @@ from ..clock import monotonic
 from ..exceptions import Terminated
 from ..middleware import opentelemetry, sentry
 from ..models import Job
-from ..outcomes import is_failure, lacks_delay
+from ..outcomes import is_failure
 from ..output.logs import about
 from ..output.texts import JobTexts, printable
 from ..reports.errors.last_error import LastError
@@ -37,8 +37,6 @@ logger = logging.getLogger("django_nobroker")
 MAX_DEPTH = 10
 # Replaces a message that can't be masked, because the job's secrets aren't known.
 NOT_SHOWN = "(message not shown)"
-# The tasks and handlers that have raised Retry without a delay in this process.
-_warned_of_delay: set[str] = set()
 
 
 def record(events: Iterable[Event]) -> None:
@@ -124,8 +122,6 @@ def _record_failure(event: Event, error: BaseException) -> None:
         if not had_payload:
             # Masking has loaded it, and a thousand failures may be reported together.
             job.unload_payload()
-        if lacks_delay(error):
-            _warn_of_missing_delay(job)
     opentelemetry.end_attempt(job, error, event.texts, is_dead=event.move is moves.BURY)
 
 
@@ -152,18 +148,6 @@ def _message_of(event: Event) -> str:
 def _is_costly_to_mask(event: Event) -> bool:
     """Return whether a retry would have to load and search a large payload, only for the log."""
     return event.move is moves.RETRY and event.has_large_payload and not settings.DEBUG
-
-
-def _warn_of_missing_delay(job: Job) -> None:
-    if (name := _runner(job)) not in _warned_of_delay:
-        _warned_of_delay.add(name)
-        logger.warning(
-            "%s: %s raised Retry without a delay, so it may use all its attempts within seconds. "
-            "Pass delay=60 to wait a minute, delay=None to wait for the backoff, or delay=0.",
-            job,
-            name,
-            extra=about(job),
-        )
 
 
 def _log(level: int, event: Event, message: str, *args: object) -> None:

@@ -43,7 +43,7 @@ def deliver(endpoint_id, message_id):
             raise
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             record_failure(endpoint_id)
-            raise Retry(repr(error), delay=None) from None
+            raise Retry(repr(error)) from None
         messages.update(delivered=True)
         record_success(endpoint_id)
 

@@ -28,9 +28,6 @@ def variables(traceback):
 
 @override_settings(NOBROKER={"MAX_ATTEMPTS": 3, "BACKOFF": {"base": 200}})
 class FailureLogTests(TestCase):
-    def setUp(self):
-        self.enterContext(mock.patch.object(log, "_warned_of_delay", set()))
-
     def logs_of(self, error, payload=None, **options):
         def handler(job):
             raise error
@@ -244,19 +241,10 @@ class FailureLogTests(TestCase):
                     self.assertNotIn("\x1b", text)
                     self.assertFalse([one for one in text.splitlines() if one.startswith(FORGED)])
 
-    def test_retry_without_a_delay_is_immediate_and_warns_once(self):
-        lines = self.logs_of(Retry("busy")).output + self.logs_of(Retry(60)).output
-        self.assertEqual(sum("delay=None" in line for line in lines), 1)
-        self.assertEqual(set(Job.objects.values_list("state", "attempts")), {("dead", 3)})
-
-    def test_retry_with_a_delay_does_not_warn(self):
-        for delay in (0, 0.0, 600, None):
-            self.assertNotIn("delay=", "".join(self.logs_of(Retry(delay=delay)).output))
-
-    def test_retry_with_delay_none_waits_for_the_backoff_of_the_policy(self):
+    def test_retry_without_a_delay_waits_for_the_backoff_of_the_policy(self):
         @policy(backoff={"base": 7200, "max_delay": 7200}, retry_on=())
         def handler(job):
-            raise Retry(delay=None)
+            raise Retry("busy")
 
         Queue().enqueue(1)
         run_due(handler=handler)

@@ -17,7 +17,7 @@ class OutcomeTests(SimpleTestCase):
     def test_timedeltas_are_converted_to_seconds(self):
         self.assertEqual(Snooze(timedelta(minutes=1)).seconds, 60)
         self.assertEqual(Retry(delay=timedelta(seconds=2)).delay, 2)
-        self.assertEqual(Retry().delay, 0)
+        self.assertIsNone(Retry().delay)
 
     def test_snooze_takes_any_time_and_counts_a_past_one_as_zero(self):
         self.assertEqual([Snooze(seconds).seconds for seconds in (-1, 0, 0.5, 1)], [0, 0, 0.5, 1])

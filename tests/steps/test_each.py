@@ -183,7 +183,7 @@ class LeavingTests(EachTestCase):
         def body(row):
             increment(row)
             if row.pk == 5:
-                raise Retry
+                raise Retry(delay=0)
 
         job = self.run_job(looping(Row.objects.all(), body), "dead", run_due, max_attempts=3)
         self.assertEqual(counts(), [1] * 3 + [0] * 7)
@@ -196,7 +196,7 @@ class LeavingTests(EachTestCase):
             increment(row)
             if row.pk not in failed:
                 failed.add(row.pk)
-                raise Retry
+                raise Retry(delay=0)
 
         job = self.run_job(looping(Row.objects.all(), body, 1), run=run_due, max_attempts=2)
         self.assertEqual((counts(), job.failed_attempts.count()), ([1] * 10, 9))

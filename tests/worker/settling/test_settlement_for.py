@@ -122,7 +122,7 @@ class OutcomeTests(SimpleTestCase):
         self.assert_move(settlement_for(claimed(attempts=5), Retry(delay=99)), moves.BURY)
 
     def test_outcome_subclass_without_super_init_uses_the_defaults(self):
-        self.assert_move(settlement_for(claimed(), BareRetry()), moves.RETRY, delay=0.0)
+        self.assert_move(settlement_for(claimed(), BareRetry()), moves.RETRY, delay=7.0)
         self.assert_move(settlement_for(claimed(), BareSnooze()), moves.SNOOZE, delay=1.0)
 
 
