@@ -32,7 +32,14 @@ from ..policies import ON_DEAD, TIMEOUT, checked_attempts, checked_limit, policy
 from ..signals import job_enqueued
 from ..tasks import forwarding
 from ..values import metadata, payloads
-from ..values.arguments import Expires, checked_expires, checked_time, seconds_of, whole_number
+from ..values.arguments import (
+    LATEST,
+    Expires,
+    checked_expires,
+    checked_time,
+    seconds_of,
+    whole_number,
+)
 from ..values.keys import checked_key, subject_of
 from ..values.templates import Template
 from . import job_ids
@@ -48,6 +55,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_nobroker")
 
+# A day of margin for the difference between our clock and the database's.
+_LAST_DEADLINE = LATEST - timedelta(days=1)
 _SHARED_KEY = (
     'A job_id identifies a single job. Name an argument in it, as in "news:{user_id}", or omit it.'
 )
@@ -98,28 +107,34 @@ class EnqueueOptions:
             "subject": subject_of(self.subject),
         }
         run_after = checked_time(self.run_after, "run_after")
-        if (expires := checked_expires(self.expires)) is not None:
-            columns["expires_at"] = expires if isinstance(expires, datetime) else Ahead(expires)
+        expires = checked_expires(self.expires)
+        if isinstance(expires, datetime):
+            columns["expires_at"] = expires
             if self.expires_first:
                 # Make it due when it expires, so that a claim cancels it then.
-                delay, run_after = (
-                    (0, expires) if isinstance(expires, datetime) else (expires, None)
-                )
+                delay, run_after = 0, expires
+        elif expires is not None:
+            columns["expires_at"] = _deadline(expires, delay, run_after)
         return sql.NewJobs(columns, delay, run_after)
 
     @cached_property
     def expires_first(self) -> bool:
-        """Whether the job expires before it is due, and so can never run."""
-        due = checked_time(self.run_after, "run_after") or seconds_of(self.delay, "delay")
+        """Whether the job expires at a datetime before it is due, and so can never run."""
         expires = checked_expires(self.expires)
-        return bool(due and expires is not None and _is_before(expires, due))
+        if not isinstance(expires, datetime):
+            return False
+        if (run_after := checked_time(self.run_after, "run_after")) is not None:
+            return expires < run_after
+        delay = seconds_of(self.delay, "delay")
+        return delay > 0 and expires.timestamp() < time.time() + delay
 
 
-def _is_before(first: float | datetime, second: float | datetime) -> bool:
-    """Compare two times, each a datetime or seconds from now."""
-    now = time.time()
-    a, b = (at.timestamp() if isinstance(at, datetime) else now + at for at in (first, second))
-    return a < b
+def _deadline(seconds: float, delay: float, run_after: datetime | None) -> Any:
+    """Return the time that is some seconds after a new job is due."""
+    if run_after is not None and run_after.timestamp() > time.time():
+        late = timedelta(seconds=seconds)
+        return min(run_after, _LAST_DEADLINE - late) + late
+    return Ahead(min(max(delay, 0) + seconds, _LAST_DEADLINE.timestamp() - time.time()))
 
 
 _cached_options = lru_cache(typed=True)(EnqueueOptions)
@@ -217,14 +232,17 @@ def enqueue_texts(
     has the key, and that nobody else writes one. `with_times` loads `created_at` even where that
     takes a second query.
     """
-    options.new  # noqa: B018 - checks the options
-    connection = connections[alias]
+    new, connection = options.new, connections[alias]
     if not texts:
         return []
     if isinstance(options.job_id, Template):
         write = partial(enqueue_texts, alias, signal=signal, with_times=with_times)
         return _enqueue_each(alias, texts, options, write)
-    insert, new = _insertion(connection, options, texts, is_free=is_free, with_times=with_times)
+    if gates := resolve(options.gates, new, texts):
+        options = _timed_despite_gates(options, gates)
+    insert, new = _insertion(
+        connection, options, gates, texts, is_free=is_free, with_times=with_times
+    )
     if telemetry.is_on() and not adapters.is_traced("opentelemetry", options.task, options.backend):
         jobs = telemetry.send(
             options.queue,
@@ -239,8 +257,7 @@ def enqueue_texts(
         jobs = insert(connection, options, _with_metadata(new, options), texts)
     if options.expires is not None and options.expires_first and jobs[0].created:
         logger.warning(
-            "%s expires before it is due, so it will never run. A duration counts from the "
-            "enqueue: pass a longer one, or a datetime, as expires.",
+            "%s expires before it is due, so it will never run.",
             jobs[0],
             extra={"job_id": jobs[0].id, "queue": options.queue},
         )
@@ -249,9 +266,25 @@ def enqueue_texts(
     return jobs
 
 
+def _timed_despite_gates(options: EnqueueOptions, gates: Gates) -> EnqueueOptions:
+    """Let an expiry count from the due time, which a debounce sets and any gate overwrites."""
+    new = options.new
+    debounce = seconds_of((gates.unique and gates.unique.debounce) or 0, "debounce")
+    expires = checked_expires(options.expires)
+    if debounce and isinstance(expires, float):
+        return replace(options, expires=expires + debounce)
+    delay = debounce or (new.run_after.timestamp() - time.time() if new.run_after else new.delay)
+    if delay > 0 and expires is None and not options.task:
+        # Only the worker knows the expiry of a payload job's handler.
+        system = {**(options.system_metadata or {}), metadata.DELAY: delay}
+        return replace(options, system_metadata=system)
+    return options
+
+
 def _insertion(
     connection: BaseDatabaseWrapper,
     options: EnqueueOptions,
+    gates: Gates | None,
     texts: list[str],
     *,
     is_free: bool,
@@ -270,7 +303,7 @@ def _insertion(
             insert = partial(_insert_with_subjects, insert, subjects)
     if with_times and not connection.features.can_return_columns_from_insert:
         insert = partial(_insert_and_load_times, insert)
-    if gates := resolve(options.gates, new, texts):
+    if gates:
         insert = partial(_insert_gated, insert, gates)
     return partial(despite_cursor, insert), new
 
@@ -413,7 +446,8 @@ def _insert_with_subjects(
     texts: list[str],
 ) -> list[Job]:
     # One INSERT has one subject, and a second statement is faster than one for each job.
-    with nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias):
+    alias = connection.alias
+    with nullcontext() if connection.in_atomic_block else transaction.atomic(using=alias):
         jobs = insert(connection, options, new.with_columns(subject=None), texts)
         for job, subject in zip(jobs, subjects, strict=True):
             job.subject = subject

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -19,8 +20,9 @@ from django.db.models.lookups import GreaterThanOrEqual
 
 from .. import sql
 from ..clock import Ahead
-from ..exceptions import JobExpired, UnknownTask
+from ..exceptions import JobExpired, SerializationError, UnknownTask
 from ..models import Job, State
+from ..values import metadata
 from ..values.failures import Failure
 from . import endings, settle
 from .conflicts import retry_on_conflict
@@ -46,17 +48,24 @@ def seconds_left(job: Job, default: float | datetime | None) -> float:
     if deadline is None:
         if default is None or job.task:
             return math.inf
-        deadline = (
-            default
-            if isinstance(default, datetime)
-            else job.created_at + timedelta(seconds=default)
-        )
+        if not isinstance(default, datetime):
+            default = _first_due(job) + timedelta(seconds=default)
+        deadline = default
     elif cast(datetime, job.started_at) >= deadline:
         # Also true if a worker died between leasing the job and cancelling it.
         return 0.0
     is_untried = job.attempts == 1 and not job.snoozes and job.error_class in UNTRIED
     leased_at = cast(datetime, job.leased_at)
     return (deadline - leased_at).total_seconds() if is_untried else math.inf
+
+
+def _first_due(job: Job) -> datetime:
+    """Return when a job that has not started was due. Gates and postponements move that column."""
+    if not (job.gated or job.error_class):
+        return max(job.created_at, job.available_at)
+    with suppress(SerializationError, KeyError, OverflowError, TypeError):
+        return job.created_at + timedelta(seconds=job.system_metadata[metadata.DELAY])
+    return job.created_at
 
 
 def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
@@ -103,7 +112,9 @@ def _expired(default: float | datetime | None, within: float) -> Q:
     if isinstance(default, datetime):
         late |= Q(GreaterThanOrEqual(Ahead(within), default), expires_at=None, task="")
     elif default is not None:
-        late |= Q(created_at__lte=Ahead(within - default), expires_at=None, task="")
+        # A job that has waited at its gates may have expired too, which its lease then finds.
+        due = Ahead(within - default)
+        late |= Q(created_at__lte=due, available_at__lte=due, expires_at=None, task="")
     return late & NOT_STARTED
 
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
@@ -23,6 +24,7 @@ from ..clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
+from ..values.arguments import CENTURY, checked_expires
 from ..values.recurrence import Times, key_of
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, enqueue_text, task_options
@@ -423,9 +425,14 @@ def _enqueue_options(schedule: Schedule, slot: datetime) -> EnqueueOptions:
     }
     if schedule.expires is not None:
         own["expires"] = schedule.expires
-    return (
-        task_options(schedule.loaded_task, **own) if schedule.loaded_task else EnqueueOptions(**own)
-    )
+    task = schedule.loaded_task
+    terms = task_options(task, **own) if task else EnqueueOptions(**own)
+    expires = checked_expires(terms.expires)
+    if expires is None or isinstance(expires, datetime):
+        return terms
+    # A duration counts from the slot. Where workers run only now and then, every slot is late.
+    allowed = timedelta(seconds=min(expires + (options.worker_grace or 0), CENTURY))
+    return replace(terms, expires=slot + allowed)
 
 
 def _change(schedule: Schedule, **values: Any) -> bool:

@@ -24,6 +24,8 @@ UNMAILED = "unmailed"
 marks_unmailed: ContextVar[bool] = ContextVar("marks_unmailed", default=False)
 # The queue's own key for the gates that were passed to enqueue() or using(), which rerun() needs.
 GATES = "gates"
+# The queue's own key for the seconds after its creation at which a payload job with gates was due.
+DELAY = "delay"
 # The queue's own key for a retry that Celery has published after an error; see `EarlierFailures`.
 FAILURES = "earlier_failures"
 

@@ -216,7 +216,7 @@ class HotStatements(Quiet):
                     transitions.queues_with_expired(ALIAS, queues)
                 self.assert_by(plans, *looks)
                 with explained() as plans:
-                    transitions.pending(ALIAS, queues and tuple(queues))
+                    transitions.sweep.pending(ALIAS, queues and tuple(queues))
                 [access] = [one for one in plans[0].accesses if one.table == Job._meta.db_table]
                 self.assertIn(access.index, looks, plans)
                 with explained() as plans:

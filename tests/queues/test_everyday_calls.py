@@ -55,12 +55,12 @@ class ExpiryTests(TestCase):
         later = timezone.now() + timedelta(days=1)
         for due in ({"delay": HOUR}, {"delay": HOUR}, {"run_after": later}):
             with self.subTest(due), self.assertLogs("django_nobroker", logging.WARNING) as logs:
-                job = Queue().enqueue(1, expires=60, **due)
+                job = Queue().enqueue(1, expires=timezone.now() + timedelta(minutes=1), **due)
             self.assertIn(f"{job} expires before it is due", logs.output[0])
 
     def test_call_that_can_run_does_not_warn(self):
         with self.assertNoLogs("django_nobroker"):
-            Queue().enqueue(1, expires=HOUR, delay=60)
+            Queue().enqueue(1, expires=60, delay=HOUR)
             Queue().enqueue(1, expires=60)
 
 

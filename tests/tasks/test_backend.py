@@ -311,7 +311,7 @@ class KeyTests(Quiet, TestCase):
         for given in ({"job_id": 5}, {"job_id": ""}, {"subject": "x" * 191}, {"subject": Group()}):
             with self.subTest(given), self.assertRaises(QueueError):
                 samples.add.using(**given)
-        with self.assertRaisesRegex(QueueError, "one by one"):
+        with self.assertRaisesRegex(QueueError, "identifies a single job"):
             default_task_backend.enqueue_many(
                 samples.add.using(job_id="x"), [((1,), {}), ((2,), {})]
             )
