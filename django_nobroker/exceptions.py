@@ -84,6 +84,10 @@ class JobMerged(NobrokerError):
     """Recorded on a job that was cancelled as the duplicate of a unique job."""
 
 
+class JobWithdrawn(NobrokerError):
+    """Recorded on a cancelled job that the project's code has cancelled again."""
+
+
 class JobReplaced(NobrokerError):
     """Recorded on a cancelled job whose `job_id` a newer job has taken. It can't be retried."""
 

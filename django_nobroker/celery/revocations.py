@@ -63,7 +63,8 @@ def revoke(task_id: str, signal: Signals | None) -> None:
     jobs = jobs_of(task_id).filter(state__in=affected)
     found = list(jobs)
     _revoked.put({task_id: []}, worker_state.REVOKE_EXPIRES)
-    count = _terminate(task_id, signal) if signal else transitions.cancel(jobs)
+    waiting = jobs_of(task_id).filter(state__in=(State.READY, State.CANCELLED))
+    count = _terminate(task_id, signal) if signal else transitions.withdraw(waiting)
     # Not `found`: a worker may have leased one of those meanwhile.
     if ids := list(jobs_of(task_id).filter(state=State.CANCELLED).values_list("pk", flat=True)):
         _revoked.put({task_id: ids}, worker_state.REVOKE_EXPIRES)
@@ -84,7 +85,7 @@ def _terminate(task_id: str, signal: Signals) -> int:
 
     def cancel() -> int:
         with transaction.atomic(using=jobs.db):
-            count = transitions.cancel(jobs, terminate=True)
+            count = transitions.withdraw(jobs, terminate=True)
             termination.name_signal(jobs, signal)
             return count
 

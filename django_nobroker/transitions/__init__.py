@@ -19,6 +19,7 @@ from .operate import (
     cancel,
     compact,
     delete,
+    delete_as_models,
     edit,
     pause,
     requeue,
@@ -27,6 +28,7 @@ from .operate import (
     resume,
     run_now,
     set_progress,
+    withdraw,
 )
 from .reruns import rerun
 from .retention import prune
@@ -61,6 +63,7 @@ __all__ = [
     "compact",
     "correct",
     "delete",
+    "delete_as_models",
     "edit",
     "enqueue",
     "enqueue_many",
@@ -98,4 +101,5 @@ __all__ = [
     "skip",
     "steps",
     "throttle_task",
+    "withdraw",
 ]

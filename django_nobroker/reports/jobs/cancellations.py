@@ -10,16 +10,19 @@ from django.utils.translation import ngettext_lazy
 from ...models import JobQuerySet, State
 from ...transitions.moves import EXPIRED as EXPIRED_COLUMNS
 from ...transitions.moves import REPLACED as REPLACED_COLUMNS
+from ...transitions.moves import WITHDRAWN as WITHDRAWN_COLUMNS
 from ...transitions.operate import cancelled_before_its_time
 from ..figures import counted
 
 EXPIRED_CLASS: str = EXPIRED_COLUMNS["error_class"]
+WITHDRAWN_CLASS: str = WITHDRAWN_COLUMNS["error_class"]
 
 # A worker held the job when it was cancelled. A handler that has started usually finishes.
 HELD = Q(state=State.CANCELLED) & ~Q(leased_by="")
 # Nobody has cancelled these: another job does the work of a duplicate, and an expired job is late.
 MERGED = Q(state=State.CANCELLED, merged_into__isnull=False)
 EXPIRED = Q(state=State.CANCELLED, error_class=EXPIRED_CLASS)
+WITHDRAWN = Q(state=State.CANCELLED, error_class=WITHDRAWN_CLASS)
 REPLACED = Q(state=State.CANCELLED, error_class=REPLACED_COLUMNS["error_class"])
 
 _HELD_TEXT = ngettext_lazy(

@@ -69,6 +69,9 @@ def cancel(history, who, terminate=False):
         count = Queue(jobs[0].options.queue).cancel(id=jobs[0].pk, terminate=terminate)
     else:
         count = queryset(ledger, who).cancel(terminate=terminate)
+        # No undo restores what the site has cancelled too.
+        for job in ledger.find("cancelled", who=who):
+            job.cancelled_by = Request("cancel")
     ledger.observe(Request("cancel", jobs, count=count))
 
 
@@ -273,11 +276,12 @@ def discard(history, who, terminal=False):
     ledger.observe(Request("delete", jobs, count=count))
 
 
-@action(who=a_job())
-def delete(history, who):
+@action("JobQuerySet.delete", who=a_job(), as_model=SOMETIMES)
+def delete(history, who, as_model=False):
     ledger = history.ledger
-    jobs = ledger.find(who=who)
-    ledger.observe(Request("delete", jobs, count=transitions.delete(queryset(ledger, who))))
+    jobs, rows = ledger.find(who=who), queryset(ledger, who)
+    count = rows.delete()[0] if as_model else transitions.delete(rows)
+    ledger.observe(Request("delete", jobs, count=count))
 
 
 @action("Queue.purge", "nobroker purge", queue=a_queue(), state=[None, "done", *FAILED])
