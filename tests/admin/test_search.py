@@ -197,12 +197,12 @@ class WordTests(SearchCase):
         self.assert_lists([], "refund lee", '""', "( , )")
 
     @tag("exhaustive")
-    def test_commands_search_only_for_the_whole_text(self):
+    def test_list_searches_like_the_admin_and_dlq_only_for_the_whole_text(self):
         job = self.call("Ann Lee", state="dead")
         for text in ("lee ann", "send_invoice lee", f"job {job}", f"#{job}"):
             self.assert_lists([job], text)
-            for verb in ("list", "dlq"):
-                self.assertEqual(as_json(verb, "--search", text), [])
+            self.assertEqual([row["id"] for row in as_json("list", "--search", text)], [job])
+            self.assertEqual(as_json("dlq", "--search", text), [])
 
     @tag("exhaustive")
     def test_quotes_make_a_phrase_unless_they_are_left_open(self):

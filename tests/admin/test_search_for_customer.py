@@ -195,9 +195,10 @@ class CustomerTests(PageTestCase):
         for text in ("1987654320", "nothing", '"55"'):
             self.assertNotContains(self.client.get(JOBS, {"q": text}), "parts of words")
 
-    def test_commands_match_any_part(self):
+    def test_commands_match_whole_numbers_too(self):
         job = call(1987654320)
-        self.assertEqual([row["id"] for row in as_json("list", "--search", "98765432")], [job])
+        self.assertEqual([row["id"] for row in as_json("list", "--search", "1987654320")], [job])
+        self.assertEqual(as_json("list", "--search", "98765432"), [])
 
     @tag("exhaustive", "locks")
     def test_typed_text_is_no_pattern(self):

@@ -7,7 +7,7 @@ from django.test import tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
-from django_nobroker.reports.search import text_search
+from django_nobroker.reports.search import word_search
 from tests.support.commands import VerbCase, as_json, dead, nobroker
 from tests.support.reports import count_attempts
 
@@ -44,15 +44,22 @@ class SearchTests(VerbCase):
         self.assertIn("Try --task shop.pay.", warnings_of("dlq", "--task", "pay"))
         self.assertEqual(warnings_of("dlq", "--task", "shop.pay"), "")
 
+    def test_number_selects_neither_longer_numbers_nor_the_job_with_that_id(self):
+        with_id = dead("the disk is full")
+        longer = dead(f"customer {with_id.pk}0 is unknown")
+        dead(f"customer {with_id.pk} is unknown")
+        nobroker("dlq", "--discard", "--search", str(with_id.pk), "--yes")
+        self.assertCountEqual([job.pk for job in Job.objects.all()], [with_id.pk, longer.pk])
+
     def test_correct_name_gets_no_hint(self):
         Queue().enqueue({}, subject="order:7")
         self.assertEqual(warnings_of("dlq", "--subject", "order:7"), "")
 
-    @mock.patch.object(text_search, "STEP", 2)
+    @mock.patch.object(word_search, "STEP", 2)
     def test_search_reads_on_until_the_limit_is_exceeded(self):
         jobs = Queue().enqueue_many(["pear"] * 6 + ["plum"] * 2)
         args = ("list", "--search", "pear", "--limit", "2")
-        with mock.patch.object(text_search, "read_masked", wraps=text_search.read_masked) as read:
+        with mock.patch.object(word_search, "read_masked", wraps=word_search.read_masked) as read:
             self.assertEqual([row["id"] for row in as_json(*args)], [jobs[5].pk, jobs[4].pk])
         self.assertEqual(read.call_count, 3)
         self.assertIn("There are more jobs", warnings_of(*args))

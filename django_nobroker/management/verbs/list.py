@@ -14,8 +14,7 @@ from django_nobroker.management.selecting import (
     warn_of_unknown,
 )
 from django_nobroker.models import SETTLED
-from django_nobroker.reports.search import text_search
-from django_nobroker.reports.search.selection import check_search, has_more, listed
+from django_nobroker.reports.search.selection import has_more, listed, searched
 from django_nobroker.reports.task_controls import held_tasks
 from django_nobroker.values.failures import in_a_line
 
@@ -34,12 +33,7 @@ class Command(Verb):
         add_state(parser)
         add_filters(parser)
         add = parser.add_argument
-        add(
-            "--search",
-            metavar="TEXT",
-            help="Only jobs with this ID, key, subject or task name, or with this text in the "
-            "arguments or in the error of any attempt.",
-        )
+        add("--search", metavar="TEXT", help="Only jobs that the admin's search finds.")
         add("--since", metavar="TIME", help="Only jobs that finished since, say, 2026-01-31T03:15.")
         add("--before", metavar="TIME", help="Only jobs that finished before this time.")
         add_limit(parser, "jobs")
@@ -51,9 +45,7 @@ class Command(Verb):
         if (since or before) and state not in (None, *SETTLED):
             self.warn(f"--since and --before compare the finish time, which no {state} job has.")
         if options["search"] is not None:
-            check_search(word := text_search.cleaned(options["search"]))
-            with self.progress(jobs.count()) as show:
-                jobs = text_search.first_matches(jobs, word, options["limit"] + 1, show)
+            jobs = searched(jobs, options["search"], state=state, most=options["limit"] + 1)
         self.print_table(HEADER, listed(jobs, options["limit"]), "No jobs match.", display)
         if has_more(jobs, options["limit"]):
             self.warn_of_more("jobs")

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
+from itertools import islice
 from typing import Any
 
 from django.db import connections
@@ -22,9 +23,10 @@ from ...models.conditions import InIds
 from ...models.membership import Among
 from ...transitions.settle import INTERRUPTED
 from ...values.keys import checked_key, whole_number_in
-from ..jobs.states import Match, matching, stored_as
+from ..jobs.states import FAILING, Match, Status, matching, stored_as
 from ..jobs.summaries import crash_note, summarized
-from .text_search import with_shown_text
+from .text_search import SearchFailed, cleaned, with_shown_text
+from .word_search import WordSearch
 
 # The columns in a list's JSON output.
 LISTED = (
@@ -113,6 +115,21 @@ def check_search(text: str) -> None:
     """Raise QueueError for an empty search text."""
     if not text.strip():
         raise QueueError("The search text is empty, so it would match every job.")
+
+
+def searched(jobs: JobQuerySet, text: str, *, state: str | None, most: int) -> JobQuerySet:
+    """Return the first `most` of these jobs that the admin's search finds."""
+    search = WordSearch(jobs.db, cleaned(text))
+    check_search(search.text)
+    if search.is_too_long:
+        raise QueueError("The search text is too long.")
+    # As in the admin, failed jobs are found by their last error only.
+    with_attempts = state not in (Status.DEAD, Status.RETRYING, FAILING)
+    try:
+        found = list(islice(search.matches(jobs, with_attempts=with_attempts), most))
+    except SearchFailed:
+        raise QueueError("The search took too long. Add a filter, or use other words.") from None
+    return jobs.filter(Among(found))
 
 
 def is_empty_range(since: str | None, before: str | None) -> bool:

@@ -8,7 +8,7 @@ with a payload or an error message. Otherwise a secret could be guessed letter b
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -24,15 +24,13 @@ from ...models.membership import Among
 from ...values.keys import KEY_LENGTH, UNSTORABLE, whole_number_in
 from ..errors.last_error import LastError
 from ..jobs.summaries import attempt_errors, read_masked
-from .terms import Term
+from .terms import Term, unquoted
 
 # Up to N matches by subject, or by stored text, are selected by their IDs.
 MOST_FOUND = 1000
 MOST_MATCHES = 10_000
 # Longer payloads and errors are skipped: a few of them would dominate the search time.
 MOST_BYTES = 64 * 1024
-# `first_matches` searches N jobs at a time.
-STEP = 1000
 # In the payload of a Celery job, the message's envelope starts with this, after the arguments.
 _ENVELOPE = '"celery":{"content-encoding"'
 
@@ -141,11 +139,13 @@ def with_shown_text(
 
     The text never reaches the database, and the same jobs are read and masked for every text. So
     neither the result, nor the limit, nor the time that it takes depends on a masked value.
-    The options are those of `read_masked`.
+    As in the admin, a number or an address matches only as a whole. The options are those of
+    `read_masked`.
     """
+    term = unquoted(text)
 
     def matches(job: Any, error: LastError) -> bool:
-        return any(text.casefold() in one for one in shown_texts(job, error))
+        return any(map(term.is_in, shown_texts(job, error)))
 
     return read_masked(alias, ids, matches, most, **options)
 
@@ -157,24 +157,6 @@ def shown_texts(job: Any, error: LastError) -> list[str]:
     for earlier in attempt_errors(job, error.texts):
         shown += [earlier.error_class, earlier.message, *earlier.details]
     return [one.casefold() for one in shown]
-
-
-def first_matches(
-    jobs: JobQuerySet, word: str, most: int, on_progress: Callable[[int], None]
-) -> JobQuerySet:
-    """Apply the whole masked search to these jobs, in their order, until `most` have matched."""
-    ids, by_index = list(jobs.values_list("pk", flat=True)), named(jobs.db, word)
-    found: set[int] = set()
-    for start in range(0, len(ids), STEP):
-        on_progress(start)
-        chunk = ids[start : start + STEP]
-        rows = Job.objects.using(jobs.db).filter(Among(chunk))
-        matches = rows.filter(by_index | scan(rows, has_stored_name(Term(word))))
-        read = with_shown_text(jobs.db, chunk, word, None, with_attempts=True)
-        found.update(matches.values_list("pk", flat=True), filter(read.get, read))
-        if len(found) >= most:
-            break
-    return jobs.filter(Among(found))
 
 
 def stored_subjects(alias: str, word: str, most: int) -> list[str]:

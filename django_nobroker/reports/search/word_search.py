@@ -1,13 +1,13 @@
-"""The admin's search: a job matches if the whole text does, or if every word does.
+"""The search of the admin and of `list`: a job matches by the whole text, or by every word.
 
 Each of those terms is compared by the rules of `text_search`, so none can reveal a masked value.
-Commands must not use this, because scripts rely on which jobs they select.
+Commands that change jobs must not use this: "42" also finds the job with that ID.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import reduce
 from itertools import pairwise
@@ -19,6 +19,7 @@ from django.utils.functional import cached_property
 
 from ...models import Job, JobQuerySet
 from ...models.membership import Among
+from ...values.chunks import chunked
 from ...values.keys import whole_number_in
 from ..errors.last_error import LastError
 from ..jobs.summaries import read_masked
@@ -29,6 +30,8 @@ from .terms import Term
 MOST_WORDS = 10
 MOST_CHARACTERS = 2000
 MOST_SUGGESTED = 3
+# `matches` reads N jobs at a time.
+STEP = 1000
 
 _JOB_ID = re.compile(r"(job\s+)?#?(\d+)", re.IGNORECASE)
 # A call, or a text with a list of strings.
@@ -137,8 +140,11 @@ class WordSearch:
     def _has_pk(self) -> Q:
         return Q() if self.pk is None else Q(pk=self.pk)
 
-    def read(self, ids: list[int], **options: Any) -> Shown:
-        """Read and mask these jobs once for all terms. The options are those of `read_masked`."""
+    def read(self, ids: list[int], *, is_bounded: bool = True, **options: Any) -> Shown:
+        """Read and mask these jobs once for all terms. The options are those of `read_masked`.
+
+        A bounded read stops once large payloads have used up their budget.
+        """
         labels = (term for one in self._references for term in one.labels)
         wanted = {self._whole, *self.words, *labels}
 
@@ -148,7 +154,16 @@ class WordSearch:
             return {term for term in wanted if term.is_in(texts)}
 
         options["with_secrets"] = self.with_secrets
-        return read_masked(self.alias, ids, shown, len(ids), **options)
+        return read_masked(self.alias, ids, shown, len(ids) if is_bounded else None, **options)
+
+    def matches(self, jobs: JobQuerySet, *, with_attempts: bool) -> Iterator[int]:
+        """Yield the IDs of the matching jobs, in their order. Unlike a page, it reads them all."""
+        for ids in chunked(list(jobs.values_list("pk", flat=True)), STEP):
+            chunk = self._jobs(ids)
+            shown = self.read(ids, is_bounded=False, with_attempts=with_attempts)
+            condition = self.by_text(chunk, shown, with_attempts=with_attempts)
+            found = set(chunk.filter(condition | self._has_pk).values_list("pk", flat=True))
+            yield from (pk for pk in ids if pk in found)
 
     def by_text(self, jobs: JobQuerySet, shown: Shown, *, with_attempts: bool) -> Q:
         """Return the condition for those of these jobs that match other than by their ID."""
