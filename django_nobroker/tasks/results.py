@@ -183,7 +183,8 @@ def _result(
         # A leased job has none, and a worker does not load the column.
         finished_at=None if state == State.LEASED else _local(job.finished_at),
         last_attempted_at=_local(leased_at or (history[-1].started_at if history else None)),
-        backend=backend,
+        # The jobs of schedules store no alias.
+        backend=backend or task.backend,
         errors=[_error(attempt) for attempt in history],
         worker_ids=[*workers, *current],
     )

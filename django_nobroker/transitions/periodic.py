@@ -25,7 +25,8 @@ from ..exceptions import QueueError
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
 from ..values.arguments import CENTURY, checked_expires
-from ..values.recurrence import Times, key_of
+from ..values.chunks import chunked
+from ..values.recurrence import Times, key_of, slot_of
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
@@ -391,7 +392,19 @@ def _replace(alias: str, wanted: Wanted) -> None:
                 name,
             )
         change_schedule(found[name], wanted.definition(name, found[name]))
+    _adopt_unfinished(alias, new)
     schedules.bulk_create(new, batch_size=CHUNK)
+
+
+def _adopt_unfinished(alias: str, new: Sequence[Schedule]) -> None:
+    """Let new schedules wait for the jobs that `schedules --run` has enqueued for them."""
+    by_subject: dict[Any, Schedule] = {schedule.subject: schedule for schedule in new}
+    for subjects in chunked([*by_subject], CHUNK):
+        jobs = Job.objects.using(alias).filter(subject__in=subjects, state__in=UNFINISHED)
+        for pk, subject, key in sorted(jobs.values_list("pk", "subject", "job_id")):
+            if slot := slot_of(key):
+                by_subject[subject].last_job = pk
+                by_subject[subject].last_at = slot
 
 
 def _planned(now: datetime, **columns: Any) -> Schedule:

@@ -127,10 +127,15 @@ class CheckTests(TestCase):
             with self.settings(NOBROKER={"PERIODIC": {"renamed": entry(name)}}):
                 self.assertEqual(said()[1], code)
 
-    def test_schedule_under_an_alias_must_not_split_a_limit(self):
+    def test_schedule_under_an_alias_shares_the_limit_of_both_names(self):
         with mock.patch.object(samples, "old_name", limited, create=True):
             schedule("a", "tests.task_samples.old_name", every=SELDOM)
-            self.assertIn('Limit(..., key="tests.task_samples.old_name")', said()[0])
+            periodic.run_now("default", "a")
+            self.assertEqual(said()[1], 0)
+        for key in (limited.module_path, "tests.task_samples.old_name"):
+            Queue("other").enqueue(key, limit=Limit(1, key=key), priority=-1)
+        self.assertEqual(len(Queue().lease(1)), 1)
+        self.assertEqual(Queue("other").lease(2), [])
 
     def test_finished_jobs_are_not_checked(self):
         insert(

@@ -131,12 +131,14 @@ def _problems(
 def _split_key(alias: str, group: Unrunnable, task: Task[..., Any]) -> str | None:
     """Return a warning if a renamed task's jobs would no longer share its default key."""
     path, gates = group.task, policy_of(task.func).gates
-    if path == task.module_path or gates is None:
+    if group.kind == "schedule" or path == task.module_path or gates is None:
         return None
     for kind, options in (("limit", gates.limits), ("rate", gates.rates)):
-        used = Ticket.objects.using(alias).filter(gate=gate_name(kind, path))
-        is_default = any(option.key is None for option in options)
-        if is_default and (group.kind == "schedule" or used.exists()):
+        tickets = Ticket.objects.using(alias).exclude(job=None)
+        # The job of a schedule has both keys.
+        with_new = tickets.filter(gate=gate_name(kind, task.module_path)).values("job")
+        only_old = tickets.filter(gate=gate_name(kind, path)).exclude(job__in=with_new)
+        if any(option.key is None for option in options) and only_old.exists():
             return (
                 f"The task is now {task.module_path}, which changes the default key of its {kind}, "
                 f"so old and new jobs would each get the whole {kind}. Keep the old key with "

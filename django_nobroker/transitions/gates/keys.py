@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from string import Formatter
@@ -26,7 +27,9 @@ class Keys(Formatter):
 
     def __init__(self, columns: Mapping[str, Any]) -> None:
         self.task = columns["task"]
-        self.default = self.task or f"queue {columns['queue']}"
+        # A schedule may name a task by another path, and must share the keys of its other jobs.
+        path = getattr(tasks.if_imported(self.task), "module_path", self.task)
+        self.default = path or f"queue {columns['queue']}"
         self.tenant = payloads.decode(columns.get("metadata_text") or "{}").get("tenant")
         # The secrets that the name being formatted contains, and whether to hash their values.
         self._secrets: list[Any] = []
@@ -164,7 +167,12 @@ def _has_listed_key(value: Any, keys: Sequence[str]) -> bool:
 
 
 def _canonical(value: Any) -> str:
-    return json.dumps(value, sort_keys=True, default=str)
+    return json.dumps(value, sort_keys=True, default=_without_address)
+
+
+def _without_address(value: Any) -> str:
+    """A default such as `object()` has another address in each process."""
+    return re.sub(r" at 0x[0-9a-fA-F]+>", ">", str(value))
 
 
 def _digest(value: Any) -> str:
