@@ -186,6 +186,17 @@ class Scenes:
         self.skipping()
         transitions.throttle_task("default", TASK, 1)
 
+    def failing_schedule(self):
+        # Only the schedule's name is secret, because the dead letter is a finding of its own.
+        job = Queue().enqueue(1, subject="nobroker.schedule:secret-schedule")
+        alter(job, state="dead", finished_at=Now())
+        times = {"next_at": Ahead(HOUR), "last_at": Ahead(-HOUR)}
+        schedule(last_job=job.pk, from_settings=True, **times)
+
+    def expiring_task(self):
+        self.expired_jobs()
+        Job.objects.update(finished_at=Ahead(-60))
+
     def paused_schedule(self):
         schedule(paused_at=Ahead(-HOUR))
 

@@ -73,6 +73,8 @@ class Kind(Enum):
         ("crashing", "unknown_task"),
         _FAILS_STRICT,
     )
+    FAILING_SCHEDULE = "failing_schedule", Level.WARNING, "schedule", (), _FAILS_STRICT
+    EXPIRING_TASK = "expiring_task", Level.WARNING, "task", (), _FAILS_STRICT
     UNKNOWN_TASK = "unknown_task", Level.WARNING, "task", (), _FAILS_STRICT
     LONG_WAIT = "long_wait", Level.WARNING, "queue", _NOT_MOVING, _FAILS_STRICT
     LONG_PAUSE = "long_pause", Level.WARNING, "task", (), _FAILS_STRICT
@@ -100,7 +102,7 @@ class Kind(Enum):
     THROTTLED_KEY = "throttled_key", Level.NOTE, "key"
     PAUSED_SCHEDULE = "paused_schedule", Level.NOTE, "schedule"
     DEAD_LETTERS = "dead_letters", Level.NOTE, "task"
-    EXPIRED_JOBS = "expired_jobs", Level.NOTE, "task"
+    EXPIRED_JOBS = "expired_jobs", Level.NOTE, "task", ("expiring_task",)
     SLOWER = "slower", Level.NOTE, "task"
     POLLING = "polling", Level.NOTE, "task"
 

@@ -7,16 +7,20 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 from ... import conf
 from ...clock import Ahead
-from ...models import Job, State
+from ...models import Job, State, TaskInterval, TaskTotal
 from ...transitions.moves import EXPIRED
+from ...values.arguments import EARLIEST
 from ..schedules import DEPLOY_GRACE
 from ..statistics import periods, stats
 from . import backlogs, slowdowns
 from .facts import Facts
+from .failing import LAG
 from .failures import LOST, FailedAttempt
 from .findings import Finding, Kind
 from .stalls import RECENT_ROWS
@@ -25,6 +29,10 @@ from .stalls import RECENT_ROWS
 CRASHES = 3
 # The suspicion ends once the job has been running or dead for N seconds.
 CRASHED_WITHIN = 900
+# A task is expiring if N of its jobs have expired within this time, and none has run since.
+EXPIRIES = 3
+EXPIRING_WITHIN = timedelta(hours=1)
+MINUTE = timedelta(minutes=1)
 
 
 def failing(facts: Facts) -> Iterator[Finding]:
@@ -112,11 +120,40 @@ def count_dead(jobs: Any) -> list[Finding]:
 
 
 def expired(facts: Facts) -> list[Finding]:
-    """Find the tasks whose jobs have expired in the last day."""
+    """Find the tasks whose jobs have expired in the last day, and those that only expire."""
     # The error has no index, so a filter on it would read all the cancelled jobs of that day.
     rows = list(_newest(Job.objects.using(facts.alias).settled(State.CANCELLED), periods.DAY))
     expired = [row for row in rows if row.error_class == EXPIRED["error_class"]]
-    return _by_task(Kind.EXPIRED_JOBS, expired, or_more=len(rows) == RECENT_ROWS)
+    notes = _by_task(Kind.EXPIRED_JOBS, expired, or_more=len(rows) == RECENT_ROWS)
+    starved = _only_expiring(facts, expired)
+    alarms = [replace(note, kind=Kind.EXPIRING_TASK) for note in notes if note.task in starved]
+    return [*alarms, *notes]
+
+
+def _only_expiring(facts: Facts, expired: Sequence[Any]) -> set[str]:
+    """Return the tasks whose latest jobs have all expired, given the newest first."""
+    # Running workers report their attempts at intervals.
+    counted_until = facts.now - LAG if facts.presence.identities else facts.now + LAG
+    times = defaultdict(list)
+    for row in expired:
+        task = conf.current().task_or_handler(row.task, row.queue)
+        is_recent = facts.now - EXPIRING_WITHIN < row.finished_at < counted_until
+        if task and is_recent and not facts.is_paused(task, row.queue):
+            times[task].append(row.finished_at)
+    since = {task: ends[EXPIRIES - 1] for task, ends in times.items() if len(ends) >= EXPIRIES}
+    if not since:
+        return set()
+    minutes = TaskInterval.objects.using(facts.alias).filter(
+        minutes=TaskInterval.MINUTE,
+        start__gt=min(since.values()) - MINUTE,
+        task__in=[TaskTotal.id_of(task) for task in since],
+    )
+    last_run = dict(minutes.order_by("start").values_list("task", "start"))
+    return {
+        task
+        for task, first in since.items()
+        if last_run.get(TaskTotal.id_of(task), EARLIEST) <= first - MINUTE
+    }
 
 
 def _newest(jobs: Any, period: periods.Period) -> Any:

@@ -41,6 +41,7 @@ CHECKS: dict[Callable[[Facts], Iterable[Finding]], Depth] = {
     periodic.not_running: Depth.QUEUE_LIST,
     periodic.not_scheduled: Depth.PROBE,
     tasks.failing: Depth.FULL,
+    periodic.failing: Depth.FULL,
     tasks.crashing: Depth.FULL,
     tasks.unknown: Depth.FULL,
     tasks.slower: Depth.FULL,
