@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, Warning
+from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db.models import Exists, OuterRef
 
@@ -269,7 +269,7 @@ class NobrokerBackend(BaseTaskBackend):
                 hint = f"Set NOBROKER[{name!r}] instead."
             else:
                 hint = "Valid keys are BACKEND, QUEUES and OPTIONS. Job options go in NOBROKER."
-            yield Warning(f"{where}[{key!r}] is ignored.", hint=hint, id="nobroker.W022")
+            yield Error(f"{where}[{key!r}] is ignored.", hint=hint, id="nobroker.E027")
 
     def _check_database(self, where: str) -> list[CheckMessage]:
         alias = self.options.get("DATABASE")

@@ -182,6 +182,15 @@ def _optional_seconds(value: Any, name: str) -> float | None:
     return None if value is None else seconds_of(value, name, at_least=0.0)
 
 
+def _retention(value: Any, name: str) -> float | None:
+    if type(value) in (int, float) and 1 <= value <= 366:
+        raise QueueError(
+            f"{name} is {value:g}, which could be days or seconds. Write "
+            f"timedelta(days={value:g}) or timedelta(seconds={value:g})."
+        )
+    return _optional_seconds(value, name)
+
+
 def _handler(value: Any, name: str) -> str | None:
     if value is None or (isinstance(value, str) and "." in value.strip(".")):
         return value
@@ -247,8 +256,8 @@ QUEUE_KEYS: dict[str, tuple[Parser, str]] = {
     "MAX_WAIT": (checked_limit, "nobroker.E003"),
     "WORKER_GRACE": (_optional_seconds, "nobroker.E003"),
     "BACKOFF": (checked_backoff, "nobroker.E003"),
-    "KEEP_DONE": (_optional_seconds, "nobroker.E003"),
-    "KEEP_DEAD": (_optional_seconds, "nobroker.E003"),
+    "KEEP_DONE": (_retention, "nobroker.E003"),
+    "KEEP_DEAD": (_retention, "nobroker.E003"),
     "HANDLER": (_handler, "nobroker.E003"),
     "GATES": (_gates, "nobroker.E003"),
 }

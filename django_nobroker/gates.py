@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from .models import Batch
 
 MAX_COUNT = 2**31 - 1
+# Of limits, and of rates. A job with N of them stores about N * N / 2 tickets.
+MOST_KEYS = 50
 FOR_PAYLOADS = (
     "For payload jobs, pass limit, rate, unique and ordered to Queue.enqueue() or set them in the "
     "queue's GATES setting, because the enqueuing process doesn't import the handler."
@@ -142,6 +144,11 @@ class Gates:
             is_list = kind in (Limit, Rate) and isinstance(value, list | tuple)
             if not all(isinstance(item, kind) for item in (value if is_list else [value])):
                 raise QueueError(f"{name} must be a value such as {example}, not {value!r:.80}.")
+            if is_list and len(value) > MOST_KEYS:
+                raise QueueError(
+                    f"{name} lists {len(value):,} keys, but a job can have at most {MOST_KEYS}. "
+                    "Split the job, or use one key for a group of them."
+                )
             if is_list:
                 check_distinct(name, [item.key for item in value])
                 object.__setattr__(self, name, tuple(value))

@@ -1,4 +1,4 @@
-"""Lookups that warn about a value that no job can have. Their SQL is that of Django's own."""
+"""Lookups that refuse a value that no job can have. Their SQL is that of Django's own."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from django.db.models.expressions import Col
 from django.db.models.lookups import Exact, In
 
-from ..values.ignored import warn
+from ..exceptions import QueueError
 
 
 def register(*fields: Any) -> None:
@@ -24,8 +24,7 @@ class _Checked:
             field, is_many = self.lhs.target, isinstance(self.rhs, (list, tuple, set, frozenset))
             for value in self.rhs if is_many else [self.rhs]:
                 if advice := _advice(field, value):
-                    warn(f"No job has the {field.name} {value!r:.80}. {advice}")
-                    break
+                    raise QueueError(f"No job has the {field.name} {value!r:.80}. {advice}")
         return super().get_prep_lookup()  # type: ignore[misc]
 
 

@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 import django
 from django.utils.version import get_version_tuple
@@ -64,6 +65,8 @@ INSTALL_BACKPORT = (
 # What functions name as their module that were defined in a program's own file, in a process
 # that `multiprocessing` started, by `runpy`, or in a shell.
 NOT_IMPORTABLE = ("__main__", "__mp_main__", "<run_path>", None)
+# The functions that were given to this package's @task.
+declared: WeakSet[Callable[..., Any]] = WeakSet()
 # What `find` calls before it tries a failed import again.
 _loader: ContextVar[Callable[[], None] | None] = ContextVar("loader", default=None)
 
@@ -202,6 +205,8 @@ def why_unfindable(task: Task[..., Any]) -> str | None:
         )
     if "." in name:
         return f"The task {task.module_path} is defined in a class. Define it at module level."
+    if task.func in declared and (bypassed := why_bypassed(task)):
+        return bypassed
     home = sys.modules.get(module)
     if home is None:
         return None
@@ -222,7 +227,8 @@ def why_unfindable(task: Task[..., Any]) -> str | None:
 def why_bypassed(task: Task[..., Any]) -> str | None:
     """Return a warning if workers would run another task, whose function this one wraps.
 
-    It is no error: libraries wrap a task's function in a copy, for example to monitor it.
+    Unless the project has declared it, it is no error: libraries wrap a task's function in a
+    copy, for example to monitor it.
     """
     original = if_imported(task.module_path)
     if original is None or not _wraps(task.func, original.func):

@@ -29,7 +29,7 @@ from django.utils.datastructures import MultiValueDict
 from ..exceptions import SerializationError
 from ..outcomes import HandlerOutcome
 from ..policies import CALL_OPTIONS, SYNONYMS
-from ..values import ignored, payloads
+from ..values import payloads
 from ..values.arguments import plain_signature
 from . import typed
 
@@ -87,21 +87,25 @@ def encoded(args: Iterable[Any], kwargs: Mapping[str, Any], run_after: datetime 
     except SerializationError:
         call = made(payload["args"], payload["kwargs"], run_after)
         text, plain = payloads.encode_and_read(call.payload)
-        _warn_of_dropped_values(payload)
+        _refuse_dropped_values(payload)
+    else:
+        # An empty QueryDict passes as plain JSON, but the next one may not be empty.
+        if text.count("{}") > (not kwargs):
+            _refuse_dropped_values(payload)
     return Call(plain["args"], plain["kwargs"], run_after, text)
 
 
-def _warn_of_dropped_values(value: Any) -> None:
+def _refuse_dropped_values(value: Any) -> None:
     """Django converts a QueryDict like any mapping, which keeps one value for each key."""
     if isinstance(value, MultiValueDict):
-        if any(len(values) > 1 for _, values in value.lists()):
-            ignored.warn(
-                f"A task gets only the last value of each key in a {type(value).__name__}. Pass "
-                "dict(value.lists()) to keep all values, or value.dict() to keep the last."
-            )
-    elif isinstance(value, Mapping | list | tuple):
+        # Whatever it holds, or only the first visitor to tick two boxes would get this error.
+        raise SerializationError(
+            f"A task would get only the last value of each key in a {type(value).__name__}. Pass "
+            "dict(value.lists()) to keep all values, or value.dict() to keep the last."
+        )
+    if isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
-            _warn_of_dropped_values(item)
+            _refuse_dropped_values(item)
 
 
 def for_task(task: Task[..., Any], arguments: Iterable[Any]) -> list[Call]:

@@ -6,6 +6,7 @@ This module imports no model, so a task can be defined before the apps are loade
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from django.core.exceptions import ImproperlyConfigured
@@ -13,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from .. import policies
 from ..policies import PolicyOptions
 from ..values.arguments import can_call
-from . import INSTALL_BACKPORT, SUPPORTED
+from . import INSTALL_BACKPORT, SUPPORTED, declared
 
 if TYPE_CHECKING or SUPPORTED:
     from .framework import Task, task_backends
@@ -103,6 +104,8 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
             )
         if options:
             policies.extend(function, options)
+        if isinstance(function, FunctionType):
+            declared.add(function)
         kind = task_backends[fields["backend"]].task_class
         # A backend with a class of its own may depend on it. All others can run ours.
         kind = JobTask if kind is Task else kind

@@ -174,7 +174,7 @@ def _checked_entry(raw: Any, where: str, warnings: list[CheckMessage]) -> Column
     """Return all columns for an entry, and add to `warnings`; raise QueueError if it is invalid."""
     columns = columns_of(raw, where)
     if warning := step_warning(columns["cron"]):
-        warnings.append(Warning(f"{where}: {warning}", id="nobroker.W040"))
+        warnings.append(Error(f"{where}: {warning}", id="nobroker.E032"))
     try:
         return _completed(columns, terms_of(columns, where))
     except UnknownTask as error:

@@ -6,7 +6,6 @@ The types come from the function's annotations. Nothing in a row can choose one.
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 import sys
 from collections import abc
@@ -40,7 +39,6 @@ from ..values.arguments import plain_signature
 if TYPE_CHECKING:
     from .framework import Task
 
-logger = logging.getLogger("django_nobroker")
 
 Convert = Callable[[Any], Any]
 Arguments = tuple[list[Any], dict[str, Any]]
@@ -66,6 +64,8 @@ class Codec(NamedTuple):
     label: str
     dump: Convert
     load: Convert
+    # Whether Pydantic may empty its values.
+    is_lossy: bool = False
 
 
 def dump(task: Task[..., Any], args: Iterable[Any], kwargs: Mapping[str, Any]) -> Arguments:
@@ -106,6 +106,13 @@ def dump_result(task: Task[..., Any], value: Any) -> Any:
             f"{task.module_path}: the return value {error}. The task has done its work; a retry "
             "would run it again."
         ) from None
+
+
+def lossy_names(task: Task[..., Any]) -> list[str]:
+    """Return the parameters, and "return", whose values `pydantic=True` may empty."""
+    codecs = dict(parameters(task.func, task.takes_context).values())
+    codecs["return"] = _result_codec(task.func)
+    return [name for name, codec in codecs.items() if codec and codec.is_lossy]
 
 
 def unconverted_models(task: Task[..., Any]) -> dict[str, type]:
@@ -226,15 +233,9 @@ def _named_codec(function: Callable[..., Any], name: str) -> Codec | None:
         raise QueueError(
             f"{subject}, but the annotation of its {what} cannot be used: {error}."
         ) from error
-    if converter.may_empty_values:
-        logger.warning(
-            "%s, but the annotation of its %s has an Iterable in a union, as the message types of "
-            "some SDKs do. Pydantic may empty such a value. Use a list, such as list[dict].",
-            subject,
-            what,
-        )
     write = converter.dump_result if name == "return" else converter.dump_argument
-    return Codec(getattr(hint, "__name__", "value"), write, converter.load)
+    label = getattr(hint, "__name__", "value")
+    return Codec(label, write, converter.load, converter.may_empty_values)
 
 
 def type_hint(function: Any, name: str, *, include_extras: bool = False) -> Any:
@@ -291,7 +292,7 @@ def _optional(codec: Codec) -> Codec:
     def apply(convert: Convert, value: Any) -> Any:
         return None if value is None else convert(value)
 
-    return Codec(codec.label, partial(apply, codec.dump), partial(apply, codec.load))
+    return codec._replace(dump=partial(apply, codec.dump), load=partial(apply, codec.load))
 
 
 def _collection(build: Convert, item: Codec) -> Codec:

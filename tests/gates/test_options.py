@@ -1,6 +1,7 @@
 """Bad input, and how keys are computed."""
 
 from contextlib import suppress
+from unittest import mock
 
 from django.db import transaction
 from django.test import SimpleTestCase, TestCase
@@ -17,7 +18,9 @@ from django_nobroker import (
     conf,
     policy,
 )
+from django_nobroker.gates import Gates
 from django_nobroker.models import Ticket
+from django_nobroker.transitions.gates.keys import Keys
 
 from .base import GatesMixin
 
@@ -133,3 +136,20 @@ class EnqueueTests(GatesMixin, TestCase):
             {"token": "hunter2", "login": login}, ordered="{token} {login} {login[password]}"
         )
         self.assertNotIn("hunter2", Ticket.objects.get().gate)
+
+
+class ManyKeysTests(SimpleTestCase):
+    def test_job_can_have_up_to_fifty_limits(self):
+        limits = [Limit(1, key=f"account:{number}") for number in range(51)]
+        self.assertEqual(len(Gates(limit=limits[:50]).limits), 50)
+        with self.assertRaisesMessage(QueueError, "limit lists 51 keys"):
+            Gates(limit=limits)
+
+
+class SentinelTests(SimpleTestCase):
+    def test_default_object_gives_the_same_key_in_each_process(self):
+        keys, names = Keys({"task": "", "queue": "default"}), set()
+        for sentinel in (object(), object()):
+            with mock.patch.object(keys, "_arguments", return_value={"since": sentinel}):
+                names.add(keys.gate("unique", None, "{}"))
+        self.assertEqual(len(names), 1)

@@ -82,10 +82,3 @@ class WorkerStartTests(TransactionTestCase):
 
     def test_worker_with_debug_mentions_reload(self):
         self.assertIn("pass --reload", self.output(DEBUG=True))
-
-    @tag("exhaustive")
-    def test_worker_says_that_a_short_retention_is_in_seconds(self):
-        queues = {"mail": {"KEEP_DEAD": 30}, "noise": {"KEEP_DONE": 0, "KEEP_DEAD": 60}}
-        said = self.output(NOBROKER={"KEEP_DONE": 7, "QUEUES": queues})
-        named = re.findall(r"(KEEP_.*) is in seconds", said)
-        self.assertEqual(named, ["KEEP_DONE", "KEEP_DEAD of queue mail"])

@@ -1,7 +1,8 @@
-"""A value that is ignored, cut or can never match gets one warning, and keeps its behavior."""
+"""A value that is ignored or can never match is refused, or gets a warning if nothing is lost."""
 
 import warnings
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 
 from django.core.checks import run_checks
@@ -9,10 +10,9 @@ from django.db.models import Case, F, Q, Value, When
 from django.http import QueryDict
 from django.test import SimpleTestCase, TestCase, tag
 
-from django_nobroker import BackoffPolicy, Job, Queue, policy, task
+from django_nobroker import BackoffPolicy, Job, Queue, QueueError, SerializationError, policy, task
 from django_nobroker.backend import NAME, NobrokerBackend
 from django_nobroker.models import DeadLetter, State
-from django_nobroker.policies import policy_of
 from django_nobroker.testing import enqueued
 from tests.task_samples import echo
 
@@ -31,6 +31,10 @@ def three_times(job): ...
 def forwarded(job): ...
 
 
+@policy(on_dead=echo)
+def with_hook(job): ...
+
+
 def sample(): ...
 
 
@@ -46,26 +50,23 @@ class WarningTests(TestCase):
             self.assertIn(text, str(one.message))
             self.assertEqual(one.filename, __file__)
 
-    def test_query_dict_warns_only_if_it_loses_a_value(self):
-        form = QueryDict("users=11&users=12")
-        for value in (form, {"forms": [form]}):
-            with self.warns("last value of each key in a QueryDict"):
-                echo.enqueue(value)
-        with self.warns():
-            for value in (QueryDict("users=11"), form.dict(), dict(form.lists())):
-                echo.enqueue(value)
+    def test_query_dict_is_refused_whatever_it_holds(self):
+        for query in ("", "users=11", "users=11&users=12"):
+            form = QueryDict(query)
+            for value in (form, {"forms": [form]}):
+                with self.assertRaisesMessage(SerializationError, "each key in a QueryDict"):
+                    echo.enqueue(value)
+            self.assertEqual(echo.enqueue(dict(form.lists())).args, [dict(form.lists())])
 
-    def test_cut_backoff_warns_once_and_stays(self):
-        self.addCleanup(vars(sample).clear)
+    def test_default_max_delay_grows_to_the_base(self):
         for backoff in ({"base": 3600}, BackoffPolicy(base=3600)):
-            vars(sample).clear()
-            with self.warns("Set max_delay to 3600"):
-                task(backoff=backoff)(sample)
-            with self.warns("Set max_delay to 3600"):
-                task(timeout=5)(policy(backoff=backoff)(sample))
-            self.assertEqual(policy_of(sample).backoff.ceiling(1), 300)
-            with self.warns("Set max_delay to 3600"):
-                Queue(backoff=backoff).enqueue(1)
+            self.assertEqual(Queue(backoff=backoff).options.backoff.ceiling(1), 3600)
+        self.assertEqual(BackoffPolicy(base=60).ceiling(20), 300)
+        self.assertEqual(replace(BackoffPolicy(), base=900).ceiling(1), 900)
+
+    def test_chosen_max_delay_below_the_base_is_refused(self):
+        with self.assertRaisesMessage(QueueError, "max_delay would cut every wait to 300"):
+            policy(backoff={"base": 900, "max_delay": 300})
 
     def test_unused_last_wait_warns_once(self):
         self.addCleanup(vars(sample).clear)
@@ -96,20 +97,18 @@ class WarningTests(TestCase):
             policy(retry_on=OSError, dead_on=FileNotFoundError)
             policy(retry_on=(OSError, KeyError), dead_on=KeyError)
 
-    def test_impossible_lookup_warns_once_and_keeps_its_result(self):
-        Queue().enqueue(1)
-        for condition, count, text in (
-            (Q(state="running"), 0, "'leased' (running)"),
-            (~Q(state="READY"), 1, "'READY'"),
-            (Q(state__in=["ready", "failed", "scheduled"]), 1, "'failed'"),
-            (Q(queue=Queue()), 0, "name of the queue"),
-            (Q(error_class=OSError), 0, "'builtins.OSError'"),
+    def test_impossible_lookup_is_refused(self):
+        for condition, text in (
+            (Q(state="running"), "'leased' (running)"),
+            (~Q(state="READY"), "'READY'"),
+            (Q(state__in=["ready", "failed", "scheduled"]), "'failed'"),
+            (Q(queue=Queue()), "name of the queue"),
+            (Q(error_class=OSError), "'builtins.OSError'"),
         ):
-            with self.subTest(condition), self.warns(text):
-                self.assertEqual(Job.objects.filter(condition).count(), count)
-        with self.warns("'scheduled'", "'failed'"):
-            enqueued(state="scheduled")
-            DeadLetter.objects.filter(state="failed")
+            with self.subTest(condition), self.assertRaisesMessage(QueueError, text):
+                Job.objects.filter(condition)
+        self.assertRaises(QueueError, enqueued, state="scheduled")
+        self.assertRaises(QueueError, DeadLetter.objects.filter, state="failed")
 
     def test_possible_lookups_are_quiet(self):
         Queue().enqueue(1)
@@ -127,30 +126,29 @@ class WarningTests(TestCase):
 
 class CheckTests(SimpleTestCase):
     def said(self, **settings):
-        ids = ("nobroker.W012", "nobroker.W013", "nobroker.W014", "nobroker.W022")
+        ids = ("nobroker.W012", "nobroker.E003", "nobroker.E015", "nobroker.E027", "nobroker.E057")
         with self.settings(**settings):
             return [str(message) for message in run_checks() if message.id in ids]
-
-    def test_cut_backoff_is_reported_where_it_is_set(self):
-        cut = {"BACKOFF": {"base": 600}}
-        project, queue = self.said(NOBROKER={**cut, "QUEUES": {"a": {}, "b": cut}})
-        self.assertIn("NOBROKER['BACKOFF'] has a base of 600", project)
-        self.assertIn("['b']['BACKOFF']", queue)
 
     def test_unused_last_wait_is_reported_where_it_is_set(self):
         queues = {"a": {"MAX_ATTEMPTS": 2}, "b": {"BACKOFF": [1, 2, 3], "MAX_ATTEMPTS": 3}}
         [queue] = self.said(NOBROKER={"BACKOFF": [5, 300], "QUEUES": queues})
         self.assertRegex(queue, r"\['b'\]\['BACKOFF'\] is never used.*Set MAX_ATTEMPTS to 4")
 
-    def test_keep_dead_that_looks_like_days_is_reported_where_it_is_set(self):
-        queues = {"a": {}, "b": {"KEEP_DEAD": 365}}
+    def test_retention_that_looks_like_days_is_refused_where_it_is_set(self):
+        queues = {"a": {}, "b": {"KEEP_DONE": 366}}
         project, queue = self.said(NOBROKER={"KEEP_DEAD": 90, "QUEUES": queues})
         self.assertIn("timedelta(days=90)", project)
-        self.assertIn("['b']['KEEP_DEAD'] deletes dead letters after 365 seconds", queue)
+        self.assertIn("['b']['KEEP_DONE'] is 366, which could be days or seconds", queue)
 
-    def test_deliberate_keep_dead_is_not_reported(self):
-        for value in (None, 0, 3600, timedelta(seconds=90)):
-            self.assertEqual(self.said(NOBROKER={"KEEP_DEAD": value}), [])
+    def test_deliberate_retention_is_accepted(self):
+        for value in (None, 0, 367, timedelta(seconds=90)):
+            self.assertEqual(self.said(NOBROKER={"KEEP_DONE": value}), [])
+
+    def test_hook_needs_its_dead_job_to_be_kept(self):
+        for keep, count in ((0, 1), (timedelta(minutes=1), 1), (3600, 0), (None, 0)):
+            queues = {"a": {"HANDLER": f"{__name__}.with_hook", "KEEP_DEAD": keep}}
+            self.assertEqual(len(self.said(NOBROKER={"QUEUES": queues})), count, keep)
 
     def test_task_option_on_a_handler_is_reported(self):
         for name, text in (("three_times", "Set MAX_ATTEMPTS"), ("forwarded", "forward_to")):

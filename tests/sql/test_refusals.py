@@ -87,7 +87,7 @@ class ForeignKeyTests(TransactionTestCase):
             response = self.client.post(url, {"confirmed": "yes"}, follow=True)
         self.assertContains(response, "tests_export")
 
-    @override_settings(NOBROKER={"KEEP_DONE": 1})
+    @override_settings(NOBROKER={"KEEP_DONE": 0.5})
     def test_pruning_names_the_table(self):
         Job.objects.update(finished_at=Ahead(-3600))
         with self.assertLogs("django_nobroker", "ERROR") as logs:

@@ -87,11 +87,11 @@ class PolicyCheckTests(SimpleTestCase):
             found = self.check("typed=True", f"key: {annotation}")
             self.assertRegex(found, "E050.*checked.tasks.sample.*parameter 'key'")
 
-    def test_typed_task_with_a_model_gets_a_warning(self):
+    def test_typed_task_with_a_model_fails_the_check(self):
         model = "__import__('pydantic').RootModel[int]"
         for annotation in ("Point", "list[Point] | None", model):
             found = self.check("typed=True", f"key: {annotation}")
-            self.assertRegex(found, r"W053.*sample.*'key' receives a dict.*\n.*pydantic=True")
+            self.assertRegex(found, r"E053.*sample.*'key' receives a dict.*\n.*pydantic=True")
             self.assertEqual(self.check("pydantic=True", f"key: {annotation}"), "")
 
     def test_annotation_that_pydantic_cannot_use_is_an_error(self):
@@ -101,7 +101,7 @@ class PolicyCheckTests(SimpleTestCase):
     def test_different_counts_for_one_key_are_reported(self):
         for rate in ("6, per=60", "5, per=1"):
             found = self.check(f"rate=Rate({rate}, key='api:{{id}}')", "id")
-            self.assertRegex(found, "W051.*'api:.*5 per 60 s in checked.tasks.search.*tasks.sample")
+            self.assertRegex(found, "E055.*'api:.*5 per 60 s in checked.tasks.search.*tasks.sample")
         gates = {"limit": Limit(2, key="erp")}
         with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
             self.assertRegex(self.check("limit=Limit(1, key='erp')"), "2 in queue mail, 1 in")

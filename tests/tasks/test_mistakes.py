@@ -1,6 +1,7 @@
 """The first mistakes with a task name what to write instead."""
 
 import warnings
+from dataclasses import replace
 from datetime import date
 from decimal import Decimal
 from functools import wraps
@@ -8,8 +9,9 @@ from unittest import mock
 from uuid import uuid4
 
 import django
+from asgiref.sync import async_to_sync
 from django.conf import global_settings, settings
-from django.core.exceptions import SynchronousOnlyOperation
+from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperation
 from django.db import transaction
 from django.template import Context, Template
 from django.test import TestCase
@@ -117,15 +119,19 @@ def below_wrapper():
 
 
 class SecondTaskTests(TestCase):
-    def test_task_that_wraps_the_function_of_another_is_enqueued_with_a_warning(self):
+    def test_declared_task_that_wraps_the_function_of_another_is_refused(self):
         once = as_dry_run(send_invoices.func)
         for wrapper in (once, transaction.atomic(once)):
-            with self.assertWarnsMessage(RuntimeWarning, "run that task without the wrapper"):
+            with self.assertRaisesMessage(InvalidTask, "run that task without the wrapper"):
                 task(wrapper).enqueue()
-        self.assertEqual(Job.objects.filter(task=send_invoices).count(), 2)
 
-    def test_task_that_wraps_the_function_of_another_is_scheduled_with_a_warning(self):
-        monitored = task(as_dry_run(send_invoices.func))
+    def test_copy_that_a_library_has_wrapped_is_enqueued_with_a_warning(self):
+        with self.assertWarnsMessage(RuntimeWarning, "run that task without the wrapper"):
+            replace(send_invoices, func=as_dry_run(send_invoices.func)).enqueue()
+        self.assertEqual(Job.objects.filter(task=send_invoices).count(), 1)
+
+    def test_copy_that_a_library_has_wrapped_is_scheduled_with_a_warning(self):
+        monitored = replace(send_invoices, func=as_dry_run(send_invoices.func))
         with self.assertWarnsMessage(RuntimeWarning, "run that task without the wrapper"):
             schedule("invoices", monitored, every=60)
         self.assertEqual(Schedule.objects.get().task, send_invoices.module_path)
@@ -144,19 +150,36 @@ class SecondTaskTests(TestCase):
                 original.using(priority=1).enqueue()
         self.assertEqual(Job.objects.count(), 2)
 
-    def test_changing_the_policy_of_an_existing_task_warns(self):
+    def test_second_task_cannot_change_the_policy_of_the_first(self):
+        with self.assertRaisesMessage(TypeError, f"change the task {__name__}.send_invoices"):
+            task(max_attempts=3, timeout=5)(send_invoices.func)
+        self.assertIsNone(policy_of(send_invoices.func).timeout)
+
+    def test_policy_for_an_existing_task_warns(self):
         function = send_invoices.func
-        for decorator in (task(timeout=5), policy(max_attempts=1)):
-            with (
-                mock.patch.object(function, ATTRIBUTE, policy_of(function)),
-                self.assertWarnsMessage(
-                    RuntimeWarning, f"change the task {__name__}.send_invoices"
-                ),
-            ):
-                decorator(function)
+        with (
+            mock.patch.object(function, ATTRIBUTE, policy_of(function)),
+            self.assertWarnsMessage(RuntimeWarning, f"change the task {__name__}.send_invoices"),
+        ):
+            policy(max_attempts=1)(function)
 
     def test_repeating_the_policy_of_an_existing_task_does_not_warn(self):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             task(max_attempts=3, priority=1)(send_invoices.func)
         self.assertEqual(caught, [])
+
+
+class MissingSettingTests(TestCase):
+    def test_every_enqueue_is_refused_without_the_tasks_setting(self):
+        with self.settings(TASKS={"default": IMMEDIATE}):
+            self.assertEqual(send_reminders.enqueue().status, "SUCCESSFUL")
+            settings.TASKS = getattr(global_settings, "TASKS", None)
+            for enqueue in (
+                send_reminders.enqueue,
+                send_reminders.enqueue_on_commit,
+                async_to_sync(send_reminders.aenqueue),
+                lambda: send_reminders.enqueue_many([([], {})]),
+            ):
+                with self.assertRaisesMessage(ImproperlyConfigured, "Add to your settings: TASKS"):
+                    enqueue()

@@ -68,11 +68,11 @@ class PeriodicSettingTests(SimpleTestCase):
                     [number for number, _ in self.check(entry, name)], ["nobroker.E031"]
                 )
 
-    def test_step_larger_than_its_field_warns(self):
+    def test_step_larger_than_its_field_fails_the_check(self):
         for cron in ("*/120 * * * *", "0-59/90 * * * *", "0 */36 * * *", "0 0 */45 * *"):
             with self.subTest(cron):
                 [(number, message)] = self.check({"queue": "sync", "cron": cron})
-                self.assertEqual(number, "nobroker.W040")
+                self.assertEqual(number, "nobroker.E032")
                 self.assertIn("use 'every'", message)
 
     def test_setting_must_be_a_dictionary(self):

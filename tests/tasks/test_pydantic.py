@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 from asgiref.sync import async_to_sync
+from django.core.checks import run_checks
 from django.test import TestCase, tag
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr
 
@@ -266,30 +267,26 @@ class ResultTests(PydanticTestCase):
 
 
 class IterableTests(PydanticTestCase):
-    def enqueue_twice(self, annotations):
+    def errors(self, annotations):
         forget_annotations()
         self.addCleanup(forget_annotations)
         with mock.patch.dict(take.func.__annotations__, annotations):
-            take.enqueue()
-            take.enqueue()
+            return [message.msg for message in run_checks() if message.id == "nobroker.E054"]
 
-    def test_iterable_in_a_union_warns_once(self):
-        for name, what in (("return", "return value"), ("plain", "parameter 'plain'")):
-            with self.subTest(name), self.assertLogs("django_nobroker", "WARNING") as logs:
-                self.enqueue_twice({name: list[Message]})
-            [line] = logs.output
-            self.assertRegex(line, f"take has pydantic=True.*its {what} has an Iterable in a union")
+    def test_iterable_in_a_union_fails_the_check(self):
+        for name in ("return", "plain"):
+            [message] = self.errors({name: list[Message]})
+            self.assertRegex(message, f"take has pydantic=True.*'{name}' has an Iterable")
 
     def test_default_that_looks_like_a_schema_is_accepted(self):
         class Form(BaseModel):
             field: dict = {"type": "union", "choices": None}
 
-        with self.assertNoLogs("django_nobroker", "WARNING"):
-            self.enqueue_twice({"plain": Form})
+        self.assertEqual(self.errors({"plain": Form}), [])
 
-    def test_other_iterables_and_unions_do_not_warn(self):
-        with self.assertNoLogs("django_nobroker", "WARNING"):
-            self.enqueue_twice({"return": Iterable[int] | None, "plain": str | list[dict]})
+    def test_other_iterables_and_unions_are_accepted(self):
+        annotations = {"return": Iterable[int] | None, "plain": str | list[dict]}
+        self.assertEqual(self.errors(annotations), [])
 
 
 class ExtraTests(PydanticTestCase):

@@ -1,5 +1,6 @@
 """A worker deletes old rows without reading the kept history again and again."""
 
+from datetime import timedelta
 from unittest import mock, skipUnless
 
 from django.db import connection
@@ -54,7 +55,9 @@ class HistoryTests(TestCase):
         for state in ("done", "cancelled", "dead"):
             job = add("billing", 5 * DAY, 1000, state)
         Step.objects.bulk_create(Step(job=job, name=str(n), kind="step") for n in range(1000))
-        long, short = ({"KEEP_DONE": keep, "KEEP_DEAD": keep} for keep in (90 * DAY, 60))
+        long, short = (
+            {"KEEP_DONE": keep, "KEEP_DEAD": keep} for keep in (90 * DAY, timedelta(minutes=1))
+        )
         for settings in (
             {**short, "QUEUES": {"billing": long}},
             {**short, "QUEUES": {"billing": dict.fromkeys(long)}},

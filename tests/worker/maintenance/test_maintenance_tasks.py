@@ -1,5 +1,6 @@
 """Expired leases are ended, and old jobs deleted. The rows are moved, not the clock."""
 
+from datetime import timedelta
 from unittest import mock
 
 from django.db import OperationalError
@@ -190,10 +191,10 @@ class BurstTests(Quiet, TransactionTestCase):
 @tag("exhaustive")
 @override_settings(
     NOBROKER={
-        "KEEP_DONE": 60,
+        "KEEP_DONE": timedelta(minutes=1),
         "QUEUES": {
             "long": {"KEEP_DONE": None},
-            "dead": {"KEEP_DEAD": 60},
+            "dead": {"KEEP_DEAD": timedelta(minutes=1)},
             "short": {"KEEP_DONE": 0},
         },
     }

@@ -110,7 +110,7 @@ class OutageTests(WriterTestCase):
         self.assertEqual(counter.statements, [])
 
     def test_missing_row_is_a_success_only_after_a_broken_connection_if_done_jobs_are_deleted(self):
-        for keep_done, broken in product((0, 1), (None, "handler", "writer")):
+        for keep_done, broken in product((0, 3600), (None, "handler", "writer")):
             with self.subTest(keep_done=keep_done, broken=broken):
                 with self.settings(NOBROKER={"KEEP_DONE": keep_done}):
                     [completion] = self.completions()
