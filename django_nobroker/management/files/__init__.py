@@ -1,9 +1,8 @@
 """Reads payloads from JSON, JSON Lines and CSV files, as people and spreadsheets save them.
 
-An ambiguous file is refused with the line, the cause and the option that decides. `text` decodes
-the file and `documents` parses JSON. For CSV, `sheet` splits the rows, `headers` recognizes column
-names, `totals` recognizes sums, and `columns` parses numbers. They consult `vocabulary` where the
-values do not decide. `annotations` reads the types that a task asks for.
+A column has one type, from the task's annotation or else from its cells, and is read by the one
+spelling that fits all its cells. Any other file is refused with the line, the cause and the option
+that helps. CSV and JSON Lines are read twice, to examine and to convert them, in constant memory.
 """
 
 from __future__ import annotations
@@ -11,13 +10,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, BinaryIO
+from pathlib import Path
+from typing import IO, Any
 
 from django_nobroker.exceptions import QueueError
 from django_nobroker.values import payloads
 
-from . import documents
-from .sheet import CsvOptions, Sheet
+from .annotations import Wanted
+from .sheet import Sheet
 from .text import Text
 
 # The most rows, and about the most text, that are in memory at a time.
@@ -28,35 +28,26 @@ EXTENSIONS = {".csv": "csv", ".tsv": "csv", ".json": "json", ".jsonl": "jsonl", 
 
 
 class Source:
-    """An iterable of payloads. The constructor validates the whole file."""
+    """An iterable of payloads. The constructor examines the whole file."""
 
-    def __init__(
-        self,
-        file: BinaryIO,
-        *,
-        extension: str = "",
-        file_format: str | None = None,
-        encoding: str | None = None,
-        **csv_options: Any,
-    ) -> None:
-        """Without `file_format`, it is detected. For the other options, see `CsvOptions`."""
-        self._text = Text(file, encoding)
-        # Warnings about how the file was interpreted.
-        self.notes: list[str] = []
-        options = CsvOptions(**csv_options)
-        self._format = file_format or (
-            "csv" if options.has_layout else self._detect_format(EXTENSIONS.get(extension.lower()))
-        )
-        self.sheet = Sheet(self._text, options) if self._format == "csv" else None
-        self.notes += self.sheet.notes if self.sheet else []
-        # The line number of the last payload read.
-        self.line = 0
-        self.count = self._validate(is_detected=file_format is None)
+    def __init__(self, file: IO[bytes], options: dict[str, Any], wanted: dict[str, Wanted]) -> None:
+        """`options` are the command's, and `wanted` has the parameters of its task."""
+        self._text = Text(file, options["encoding"])
+        has_layout = any(options[name] for name in ("separator", "header", "columns"))
+        self._format = options["format"] or ("csv" if has_layout else self._guess(options["file"]))
+        self.sheet = Sheet(self._text, options, wanted) if self._format == "csv" else None
+        # Where the last payload was read, such as "Line 7".
+        self.place = ""
+        # Refuses NaN, and what is too large.
+        encoded = (payloads.encode(value, self.place) for value in self)
+        self.count = self.sheet.count if self.sheet else sum(1 for _ in encoded)
+        if self.count == 1 and self._format == "json" and not options["format"] and not wanted:
+            self._refuse_wrapped_list()
 
     def __iter__(self) -> Iterator[Any]:
-        read = documents.read_document if self._format == "json" else documents.read_lines
-        rows = self.sheet.payloads() if self.sheet else read(self._text)
-        for self.line, value in rows:
+        read = self._text.json_items if self._format == "json" else self._text.json_lines
+        for place, value in self.sheet.payloads() if self.sheet else read():
+            self.place = place
             yield value
 
     def batches(self, values: Iterable[Any]) -> Iterator[list[Any]]:
@@ -70,44 +61,33 @@ class Source:
         if batch:
             yield batch
 
-    def _validate(self, *, is_detected: bool) -> int:
-        """Check that all payloads can be stored, and return their count."""
-        count, value = 0, None
-        for value in self:
-            payloads.encode(value, f"Line {self.line}")
-            count += 1
-        if count == 1 and is_detected and (note := self._note_on_only_job(value)):
-            self.notes.append(note)
-        return count
-
-    def _note_on_only_job(self, value: Any) -> str | None:
-        if isinstance(value, list) and self._format == "jsonl":
-            return "The list is read as one job. Pass --format json for a job for each item."
-        if isinstance(value, dict) and self._format == "json":
-            for key in (key for key, item in value.items() if _is_list_of_objects(item)):
-                return f"The file is read as one job, including the list {key!r:.80}."
-        return None
-
-    def _detect_format(self, by_extension: str | None) -> str:
-        lines = ((number, line.strip()) for number, line in enumerate(self._text, 1))
-        (number, first), *rest = [*islice((pair for pair in lines if pair[1]), 2)] or [(1, "")]
-        if by_extension == "csv" and not first.startswith("{"):
+    def _guess(self, path: str | None) -> str:
+        """Return the format, by the file's extension and its first lines."""
+        named = EXTENSIONS.get(Path(path or "").suffix.lower())
+        first, *rest = [*islice(filter(None, map(str.strip, self._text.pieces())), 2)] or [""]
+        if named == "csv" and not first.startswith("{"):
             return "csv"
-        if first.startswith(("{", "[")) and documents.is_incomplete(first):
-            return "json"
         try:
             value = json.loads(first)
         except (ValueError, RecursionError):
-            return "jsonl" if by_extension or first[:1] in ("", "{", "[") else "csv"
-        if rest or not _is_list_of_objects(value):
+            return "json" if first[:1] in "[{" else named or "csv"
+        if not rest and (named == "json" or (not named and _are_objects(value))):
+            return "json"
+        # In JSON Lines, a list of other values is one job's arguments.
+        if rest or not isinstance(value, list) or (named and not _are_objects(value)):
             return "jsonl"
-        if by_extension == "jsonl":
+        raise QueueError(
+            "The file is one list. Pass --format json for a job per item, or jsonl for one job."
+        )
+
+    def _refuse_wrapped_list(self) -> None:
+        [only] = self
+        if isinstance(only, dict) and (keys := [key for key in only if _are_objects(only[key])]):
             raise QueueError(
-                f"Line {number} is a single list of {len(value)} objects. Pass --format json for "
-                "a job for each object, or --format jsonl for one job."
+                f"The file is one object with the list {keys[0]!r:.80}. Save only that list for a "
+                "job for each item, or pass --format json for one job."
             )
-        return "json"
 
 
-def _is_list_of_objects(value: Any) -> bool:
-    return isinstance(value, list) and len(value) > 1 and all(type(one) is dict for one in value)
+def _are_objects(value: Any) -> bool:
+    return isinstance(value, list) and {*map(type, value)} == {dict}

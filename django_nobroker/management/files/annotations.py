@@ -1,78 +1,79 @@
-"""Reads from a task's annotations what its parameters ask of a file's columns.
-
-An annotation that cannot be resolved asks for nothing.
-"""
+"""Reads what a task's annotations ask of a file. One that cannot be resolved asks for nothing."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Literal, Union, get_args, get_origin
+from typing import Any, Literal, NamedTuple, Union, get_args, get_origin
 from uuid import UUID
 
 from django_nobroker.policies import policy_of
 from django_nobroker.tasks import typed
 from django_nobroker.values.arguments import plain_signature
 
-from .columns import Wanted
-
-if TYPE_CHECKING:
-    from django_nobroker.tasks.framework import Task
-
-# How a typed task's values are written as text.
-FORMATS = {
+# Spreadsheets round longer integers, as in 1.23457E+15.
+ROUNDED = 10**11
+# How to write these types.
+TIME_FORMATS: dict[Any, str] = {
     date: "YYYY-MM-DD",
     datetime: "YYYY-MM-DD HH:MM:SS+HH:MM",
     time: "HH:MM:SS",
     timedelta: "HH:MM:SS",
 }
 # The types that have no value such as "NA" or "NULL".
-NON_TEXT_TYPES = {bool, int, float, Decimal, UUID, *FORMATS}
+NON_TEXT_TYPES = {bool, int, float, Decimal, UUID, *TIME_FORMATS}
+# As R, spreadsheets and databases write a missing value.
+MISSING = frozenset({"", "na", "n/a", "#n/a", "null", r"\n"})
 
 
-def wanted_by(task: Task[..., Any]) -> dict[str, Wanted]:
-    """Return what each annotated parameter of a task asks for."""
+class Wanted(NamedTuple):
+    """What an annotation asks for."""
+
+    # Any without an annotation, and None for several types.
+    kind: Any = Any
+    # The cells that stand for None, in lower case. Empty if the value is required.
+    missing: frozenset[str] = frozenset()
+
+    def from_json(self, value: Any) -> Any:
+        """Return a JSON value as this type, or raise ValueError."""
+        kind = self.kind
+        if value is None:
+            fits = bool(self.missing) or kind not in (str, *NON_TEXT_TYPES)
+        elif kind is int and type(value) is float:
+            fits = value.is_integer() and abs(value) < ROUNDED
+        elif kind in (bool, float) and type(value) is int:
+            fits = kind is float or value in (0, 1)
+        else:
+            fits = type(value) is kind or kind not in (bool, int, float, str)
+        if not fits:
+            raise ValueError
+        return kind(value) if kind in (bool, int) and value is not None else value
+
+
+def wanted_by(task: Any) -> dict[str, Wanted]:
+    """Return what each parameter of a task asks for."""
     function = inspect.unwrap(task.func)
-    is_typed = policy_of(task.func).typed
     wanted = {}
     for name, parameter in plain_signature(function).parameters.items():
-        try:
+        if parameter.kind in typed.VARIADIC:
+            continue
+        kinds: set[Any] = {Any}
+        with suppress(Exception):
             kinds = _kinds(typed.type_hint(function, name))
-        except Exception:
-            continue
-        if Any in kinds:
-            continue
-        is_optional = NoneType in kinds or parameter.default is None
         others = kinds - {NoneType}
-        reads_na_as_none = is_optional and others <= NON_TEXT_TYPES
-        kind = others.pop() if len(others) == 1 else None
-        if kind is Decimal and not is_typed:
-            # The task would get the text, and can do more with a number.
-            kind = None
-        wanted[name] = Wanted(kind, is_optional, reads_na_as_none)
+        missing = frozenset[str]()
+        if NoneType in kinds or parameter.default is None:
+            missing = MISSING if others <= NON_TEXT_TYPES else frozenset({""})
+        if others == {int, float}:
+            others = {float}
+        # Without typed=True, the task would get a Decimal as text, and can do more with a number.
+        if len(others) != 1 or (others == {Decimal} and not policy_of(task.func).typed):
+            others = {None}
+        wanted[name] = Wanted() if Any in kinds else Wanted(others.pop(), missing)
     return wanted
-
-
-def format_hint(task: Task[..., Any], refusal: Exception) -> str:
-    """Return a sentence that names the format, if a refusal is about a date or time."""
-    wanted = wanted_by(task).get(getattr(refusal, "parameter", ""))
-    if wanted and wanted.kind in FORMATS:
-        return f" Write it as {FORMATS[wanted.kind]}."
-    return ""
-
-
-def misfits(wanted: Mapping[str, Wanted], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield each name whose JSON value is quoted but shouldn't be, or the reverse, with advice."""
-    for name in sorted(wanted.keys() & kwargs.keys()):
-        kind = wanted[name].kind
-        given = type(kwargs[name])
-        if given is str and kind in (bool, int, float):
-            yield name, f"is text, although the task asks for {kind.__name__}. Remove its quotes."
-        elif kind is str and given in (bool, int, float):
-            yield name, "is not text, although the task asks for str. Put it in quotes."
 
 
 def _kinds(hint: Any, aliases: tuple[Any, ...] = ()) -> set[Any]:

@@ -8,15 +8,15 @@ import sys
 import tempfile
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
-from itertools import chain, islice
-from pathlib import Path
-from typing import Any, BinaryIO
+from itertools import chain, islice, repeat
+from typing import IO, Any
 
 from django.conf import settings
 from django.core.management.base import CommandError
-from django.db import reset_queries, transaction
+from django.db import DEFAULT_DB_ALIAS, reset_queries, transaction
 from django.utils import timezone
 from django.utils.text import Truncator
 
@@ -25,9 +25,8 @@ from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.database import BAD_USAGE
 from django_nobroker.management.files import EXTENSIONS, FORMATS, Source
-from django_nobroker.management.files.annotations import format_hint, misfits, wanted_by
+from django_nobroker.management.files.annotations import TIME_FORMATS, Wanted, wanted_by
 from django_nobroker.management.files.sheet import NO_SEPARATOR
-from django_nobroker.management.files.text import copy
 from django_nobroker.models import Job, WorkerProcess
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.policies import policy_of
@@ -41,6 +40,12 @@ from django_nobroker.values.keys import checked_key
 
 # Payloads that --dry-run shows.
 PREVIEW = 5
+ADVICE_ON_JSON = {
+    bool: "true or false, without quotes",
+    int: "a whole number with all its digits, without quotes",
+    float: "a number without quotes",
+    str: "text in quotes",
+}
 # A task's args and kwargs.
 Arguments = tuple[list[Any], dict[str, Any]]
 # The id of a job, its queue, and whether it is new.
@@ -117,7 +122,9 @@ class Command(Verb):
         elif options["dry_run"]:
             self._preview([self._payload(options)], {})
         else:
-            [(pk, queue, created)] = write([self._payload(options)])
+            payload = self._payload(options)
+            self._expect_commit(alias, "the job was")
+            [(pk, queue, created)] = write([payload])
             job = f"a job in queue {queue}" if pk is None else f"job {pk} in queue {queue}"
             text = (
                 f"Enqueued {job}."
@@ -125,6 +132,15 @@ class Command(Verb):
                 else f"Nothing was enqueued: {job} already has this key."
             )
             self.say(text, id=pk, queue=queue, created=created)
+
+    def _expect_commit(self, alias: str, what: str) -> None:
+        """Change what an error says, because a commit can succeed although its answer is lost."""
+        path = self.options["task"]
+        jobs = ["--task", path] if path else ["--queue", self.options["queue"] or "default"]
+        if alias != DEFAULT_DB_ALIAS and not self.options["database"]:
+            jobs.append(f"--database={alias}")
+        command = self.command_line("list", *jobs)
+        self.done = f"It is unknown whether {what} enqueued. Before you try again, run: {command}"
 
     def _warn_if_unknown(self, alias: str, queue: str) -> None:
         served = WorkerProcess.objects.using(alias).up().served()
@@ -134,7 +150,7 @@ class Command(Verb):
                 "spelling."
             )
 
-    def _preview(self, values: Iterable[Any], columns: dict[str, str]) -> None:
+    def _preview(self, values: Iterable[Any], columns: dict[str, Any]) -> None:
         """Read all values, then print the columns, the first payloads and the count."""
         values = iter(values)
         first = [self._masked(value) for value in islice(values, PREVIEW)]
@@ -231,48 +247,18 @@ class Command(Verb):
         except InvalidTask as error:
             raise QueueError(str(error)) from None
 
-    def _calls(self, source: Source, path: str) -> Iterator[Arguments]:
-        """Return the arguments on each line; raise QueueError for those that the task refuses."""
-        task = tasks.find(path)
-        # A CSV file has its own warnings, and Pydantic converts or refuses such values.
-        unwarned = {} if source.sheet or policy_of(task.func).pydantic else wanted_by(task)
-        advice_on_names = f" {source.sheet.advice_on_names}" if source.sheet else ""
-        for value in source:
-            prefix = f"Line {source.line}: "
-            args, kwargs = checked_call(task, call_of(value), prefix, advice_on_names)
-            for name, advice in misfits(unwarned, kwargs):
-                self.warn(f"{prefix}{name!r} {advice}")
-                del unwarned[name]
-            yield args, kwargs
-
     # Files
 
     def _enqueue_file(self, alias: str, options: dict[str, Any], write: Write) -> None:
         task = tasks.find(options["task"]) if options["task"] else None
-        with tempfile.TemporaryFile() as kept:
-            source = Source(
-                self._opened(options["file"], kept),
-                extension=Path(options["file"] or "-").suffix,
-                file_format=options["format"],
-                encoding=options["encoding"],
-                decimal=options["decimal"],
-                is_text=options["text"],
-                text_columns=options["text_column"] or (),
-                separator=options["separator"],
-                header=options["header"],
-                columns=options["columns"],
-                totals=options["totals"],
-                expected=[*signature_of(task).parameters] if task else (),
-                wanted=wanted_by(task) if task else {},
-            )
-            for note in source.notes:
+        with copy_of(options["file"] or "-") as file:
+            source = Source(file, options, wanted_by(task) if task else {})
+            for note in source.sheet.notes if source.sheet else ():
                 self.warn(in_a_line(note))
-            values = self._calls(source, options["task"]) if options["task"] else iter(source)
-            if source.sheet and source.sheet.has_extra_cell and source.count:
-                values = self._warn_of_extra_cell(values)
+            values = calls_in(source, task) if task else iter(source)
             if options["dry_run"]:
-                columns = source.sheet.columns if source.sheet else []
-                self._preview(values, {one.name: one.type for one in columns if one.name})
+                columns = source.sheet.columns.values() if source.sheet else ()
+                self._preview(values, {column.name: column.type for column in columns})
                 return
             written = 0
             with self.progress(source.count) as on_progress, transaction.atomic(using=alias):
@@ -283,28 +269,72 @@ class Command(Verb):
                         reset_queries()
                     written += len(batch)
                     on_progress(written)
+                self._expect_commit(alias, "all of the jobs or none were")
         self.say(f"Enqueued {counted(written)}.", enqueued=written)
 
-    def _warn_of_extra_cell(self, values: Iterator[Any]) -> Iterator[Any]:
-        """Show the first value, because an unquoted decimal comma looks the same. Return all."""
-        first = next(values)
-        self.warn(
-            "Ignored the separator at the end of each row. Check that the values are in the right "
-            f"columns. The first row is read as {self._masked(first)!r:.200}."
-        )
-        return chain([first], values)
 
-    def _opened(self, path: str | None, kept: BinaryIO) -> BinaryIO:
-        """Return a file that can be read twice."""
+@contextmanager
+def copy_of(path: str) -> Iterator[IO[bytes]]:
+    """Yield a copy of a file or of stdin, which can be read twice and doesn't change meanwhile."""
+    with ExitStack() as stack:
         try:
-            if path is not None and path != "-":
-                with open(path, "rb") as file:
-                    copy(file, kept)
-            else:
-                copy(sys.stdin.buffer, kept)
+            copy = stack.enter_context(tempfile.TemporaryFile())
+            # With its own buffer, which a failed write discards.
+            with open(copy.fileno(), "wb", closefd=False) as target:
+                target.writelines(chunks_of(path))
         except OSError as error:
-            raise QueueError(f"The file cannot be read: {error}.") from None
-        return kept
+            raise QueueError(
+                f"A temporary copy of the file cannot be written: {error}. Free some space, or set "
+                "TMPDIR."
+            ) from None
+        yield copy
+
+
+def chunks_of(path: str) -> Iterator[bytes]:
+    """Yield the content of a file, or of stdin for "-"."""
+    try:
+        with nullcontext(sys.stdin.buffer) if path == "-" else open(path, "rb") as file:
+            yield from iter(partial(file.read, 2**16), b"")
+    except OSError as error:
+        raise QueueError(f"The file cannot be read: {error}.") from None
+
+
+def calls_in(source: Source, task: Any) -> Iterator[Arguments]:
+    """Yield the arguments in each row; raise QueueError for those that the task refuses."""
+    advice_on_names = f" {source.sheet.advice_on_names}" if source.sheet else ""
+    wanted = wanted_by(task)
+    names = positional_names(task)
+    uses_pydantic = policy_of(task.func).pydantic
+
+    def fitted(name: str, value: Any) -> Any:
+        if name not in wanted or type(value) is wanted[name].kind:
+            return value
+        # Pydantic converts or refuses values itself, but accepts a rounded ID.
+        if uses_pydantic and type(value) is not float:
+            return value
+        try:
+            return wanted[name].from_json(value)
+        except ValueError:
+            kind = wanted[name].kind
+            # Leave out the value, which may be a secret.
+            given = "null" if value is None else f"the {type(value).__name__}"
+            raise QueueError(
+                f"{source.place}: {given} given for the parameter {name!r} is not a valid "
+                f"{kind.__name__}. Write {ADVICE_ON_JSON.get(kind, 'a value')}."
+            ) from None
+
+    for value in source:
+        args, kwargs = call_of(value)
+        if not source.sheet:
+            args = [*map(fitted, chain(names, repeat("")), args)]
+            kwargs = {name: fitted(name, item) for name, item in kwargs.items()}
+        yield checked_call(task, (args, kwargs), f"{source.place}: ", advice_on_names)
+
+
+def positional_names(task: Any) -> list[str]:
+    """Return the names of the parameters that take a task's positional arguments."""
+    parameters = signature_of(task).parameters.values()
+    return [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
 
 
 def write_tasks(task: Any, arguments: Sequence[Arguments]) -> Sequence[Written]:
@@ -332,7 +362,10 @@ def checked_call(
         check_arguments(task, *typed.dump(task, *arguments))
     except (TypeError, ValueError) as error:
         advice = advice_on_names if calls.mismatch(task, *arguments) else ""
-        raise QueueError(f"{prefix}{error}{format_hint(task, error)}{advice}") from None
+        kind = wanted_by(task).get(getattr(error, "parameter", ""), Wanted()).kind
+        if kind in TIME_FORMATS:
+            advice += f" Write it as {TIME_FORMATS[kind]}."
+        raise QueueError(f"{prefix}{error}{advice}") from None
     return arguments
 
 
