@@ -1,5 +1,7 @@
 """Placeholders in a `job_id` and a subject."""
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest import skipUnless
 
 from django.contrib.auth.models import Permission, User
@@ -9,6 +11,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
 from django_nobroker.tasks import SUPPORTED
+from tests.support.commands import as_json
 from tests.support.dialects import needs_own_sql
 
 TAGS = ["locks", "writes", "inserts"]
@@ -49,6 +52,13 @@ class JobIdTests(TestCase):
         self.assertEqual(stored("job_id"), ["digest:2", "digest:1", "digest:3"])
         self.assertEqual([result.id == second.id for result in results], [False, True, False])
         self.assertEqual(batch.progress().total, 3)
+
+    def test_command_counts_only_the_new_jobs_of_a_file(self):
+        digest.enqueue(2)
+        file = Path(self.enterContext(TemporaryDirectory()), "users.csv")
+        file.write_text("user_id\n1\n2\n3\n1\n")
+        said = as_json("enqueue", "--task", digest.module_path, "--file", str(file))
+        self.assertEqual((said["enqueued"], Job.objects.count()), (2, 3))
 
     def test_enqueue_many_writes_nothing_if_one_key_is_taken(self):
         Queue().enqueue(None, job_id="digest:3")

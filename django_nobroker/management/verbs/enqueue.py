@@ -260,16 +260,18 @@ class Command(Verb):
                 columns = source.sheet.columns.values() if source.sheet else ()
                 self._preview(values, {column.name: column.type for column in columns})
                 return
-            written = 0
+            read = written = 0
             with self.progress(source.count) as on_progress, transaction.atomic(using=alias):
                 for batch in source.batches(values):
-                    write(batch)
+                    written += sum(created for _, _, created in write(batch))
                     # With DEBUG, Django would keep every payload in its query log.
                     if settings.DEBUG:
                         reset_queries()
-                    written += len(batch)
-                    on_progress(written)
+                    read += len(batch)
+                    on_progress(read)
                 self._expect_commit(alias, "all of the jobs or none were")
+        if read > written:
+            self.warn(f"Left out {counted(read - written, 'row')} whose job_id was already taken.")
         self.say(f"Enqueued {counted(written)}.", enqueued=written)
 
 
@@ -342,13 +344,19 @@ def write_tasks(task: Any, arguments: Sequence[Arguments]) -> Sequence[Written]:
     from django_nobroker.tasks.framework import InvalidTask
 
     backend = task.get_backend()
-    same = Job.objects.using(backend.database).with_key(task.queue_name, task.job_id)
-    before = {str(pk) for pk in same.values_list("pk", flat=True)} if task.job_id else set()
+    # A job that already has its key is older than all new ones.
+    ids = Job.objects.using(backend.database).order_by("-pk").values_list("pk", flat=True)
+    newest = (task.job_id and ids.first()) or 0
     try:
         results = backend.enqueue_many(task, arguments)
     except (TypeError, InvalidTask) as error:
         raise QueueError(str(error)) from None
-    return [(result.id, task.queue_name, result.id not in before) for result in results]
+    written = []
+    for result in results:
+        pk = int(result.id or 0)
+        written.append((result.id, task.queue_name, pk > newest))
+        newest = max(newest, pk) if task.job_id else 0
+    return written
 
 
 def checked_call(
