@@ -27,7 +27,7 @@ from .policies import (
     policy_of,
 )
 from .values.arguments import QUEUE_NAME, find_function, seconds_of, whole_number
-from .values.credentials import plain_key
+from .values.credentials import NamingKeys, plain_key
 from .values.masks import SECRET_KEYS
 
 TOKEN = re.compile(r"[!-~]+\Z")
@@ -98,7 +98,10 @@ class Settings:
     middleware: tuple[str, ...] = ()
     # A dotted path, which the Celery bridge imports and checks.
     celery_app: str | None = None
+    # The default words and the project's.
     secret_keys: tuple[str, ...] = SECRET_KEYS
+    # Only the project's, if it has the setting: the stored names of its gates depend on that.
+    naming_keys: NamingKeys = field(default=NamingKeys(SECRET_KEYS))
     # The token for reading metrics and health without logging in. None disables token access.
     metrics_token: str | None = field(default=None, repr=False)
     # Only clients that have a token.
@@ -286,6 +289,9 @@ def _parsed() -> tuple[Settings, list[Problem]]:
     values = _parse_keys(raw, QUEUE_KEYS | PROJECT_KEYS, "NOBROKER", found)
     options = {name: values.pop(name) for name in map(str.lower, QUEUE_KEYS) if name in values}
     values["defaults"] = QueueOptions(**options)
+    if (words := values.get("secret_keys")) is not None:
+        values["naming_keys"] = NamingKeys(words)
+        values["secret_keys"] = tuple(dict.fromkeys(SECRET_KEYS + words))
     values["api_clients"] = _api_clients(values.get("api_clients", {}), found)
     values["queues"] = _queues(values.get("queues", {}), values["defaults"], found)
     return Settings(**values), found

@@ -1,6 +1,7 @@
 """Handlers and tasks that repeat their secrets."""
 
 import functools
+import logging
 
 from django.conf import settings
 
@@ -122,3 +123,20 @@ def log_in(client, user, password):
 @with_client
 def log_out(client, user, device):
     pass
+
+
+@task(takes_context=True)
+@policy(max_attempts=1)
+def spread(context, outcome, signing_key, **others):
+    """Repeats its secrets, and one from the settings, wherever a running job can store text."""
+    job = context.job
+    text = f"gateway saw {signing_key} {others} /v6/{settings.RATES_KEY}/"
+    job.set_progress(0.5, text[:100])
+    job.step(f"sign {signing_key}", str, text)
+    # From INFO, Sentry's own handler would send the line too.
+    logging.getLogger("shop.logged").debug(text)
+    if outcome == "fail":
+        raise OSError(text)
+    if outcome == "wait":
+        job.receive(f"answer {signing_key}")
+    return text

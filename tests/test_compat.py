@@ -3,16 +3,18 @@
 import asyncio
 import logging
 import sys
+import warnings
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from unittest import mock, skipUnless
 
 from asgiref.sync import async_to_sync, sync_to_async
+from django.conf import settings
 from django.contrib.admin import ModelAdmin
 from django.core.management import BaseCommand
 from django.db import connection, connections, transaction
 from django.dispatch import Signal
-from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, compat
 from tests.support.processes import finish, spawn
@@ -29,6 +31,15 @@ class AtomicBlockTests(TestCase):
         with transaction.atomic():
             self.assertTrue(compat.in_atomic_block(connection))
             self.assertEqual(compat.atomic_depth(connection), depth + 1)
+
+
+class SettingValuesTests(SimpleTestCase):
+    @override_settings(SECRET_KEY="", RATES_KEY="abc")
+    def test_settings_are_read_without_warnings_or_errors(self):
+        with warnings.catch_warnings(action="error"):
+            values = compat.setting_values()
+        self.assertEqual((values["SECRET_KEY"], values["RATES_KEY"]), ("", "abc"))
+        self.assertEqual(values["DATABASES"], settings.DATABASES)
 
 
 class HealthCheckTests(TransactionTestCase):

@@ -25,7 +25,8 @@ from ..reports.gates import Gate
 from ..tasks.databases import job_databases
 from ..values.keys import whole_number_in
 from . import databases
-from .journal import as_written
+from .journal import as_written, masked_name, without_values
+from .pages import sees_secrets
 
 if TYPE_CHECKING:
     from .detail.job_page import JobPage
@@ -67,7 +68,7 @@ class Line:
     def what(self) -> str:
         """The change message; only its first sentence for a bulk action."""
         # Django's delete view logs no message.
-        message = self.entry.get_change_message() or _("Deleted.")
+        message = without_values(self.entry.get_change_message()) or _("Deleted.")
         return message if self.count == 1 else message.partition(". ")[0]
 
     @property
@@ -122,7 +123,7 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     older = {**kept, "before": shown[-1].oldest} if has_older else {}
     context = {
         "title": _("Activity log"),
-        "rows": _named(pages, shown, {one.pk: one.model for one in types.values()}),
+        "rows": _named(pages, request, shown, {one.pk: one.model for one in types.values()}),
         "older": urlencode({name: value for name, value in older.items() if value is not None}),
         "is_part": before is not None or user is not None,
     }
@@ -158,9 +159,14 @@ def _kind(entry: LogEntry) -> tuple[Any, ...]:
     return entry.user_id, entry.content_type_id, entry.action_flag, what
 
 
-def _named(pages: JobPage, lines: list[Line], models: dict[Any, str]) -> list[dict[str, Any]]:
+def _named(
+    pages: JobPage, request: HttpRequest, lines: list[Line], models: dict[Any, str]
+) -> list[dict[str, Any]]:
     """Return the lines with their users and the URLs of their objects."""
     people = get_user_model()._default_manager.in_bulk({line.entry.user_id for line in lines})
+
+    def name(entry: LogEntry) -> str:
+        return entry.object_repr if sees_secrets(request) else masked_name(entry)
 
     def address(entry: LogEntry) -> str:
         if entry.action_flag == DELETION:
@@ -175,7 +181,7 @@ def _named(pages: JobPage, lines: list[Line], models: dict[Any, str]) -> list[di
         {
             "line": line,
             "user": people.get(line.entry.user_id),
-            "objects": [(address(entry), entry.object_repr) for entry in line.objects],
+            "objects": [(address(entry), name(entry)) for entry in line.objects],
         }
         for line in lines
     ]

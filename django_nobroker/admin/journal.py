@@ -10,8 +10,13 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import DatabaseError, router, transaction
 from django.db.models import Model
+from django.db.models.lookups import LessThanOrEqual
 from django.http import HttpRequest
 
+from .. import conf, sql
+from ..models.job import SEARCHED_FOR_KEY, Job, JobQuerySet
+from ..output.texts import SECRET_COLUMNS
+from ..values.redaction import Redactor, hide_generated
 from . import databases
 
 CHUNK = 500
@@ -21,10 +26,13 @@ CANNOT_STORE = 1366
 # The same for a character in a parameter that is compared with such a column.
 CANNOT_COMPARE = 1267
 UNSTORABLE = (re.compile("[\U00010000-\U0010ffff]"), re.compile("[^\0-\x7f]"))
+# Up to 0.18, the entry for an edit ended with the changed lines of the payload.
+_DIFF = re.compile(r"(?<=\.) [-+] .*", re.DOTALL)
+_JOB_KEY = re.compile(r"(?<=\d )\(.*?(?=\) in queue |\Z)")
 
 
 def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int = CHANGE) -> None:
-    """Log one entry per object for this user; the message has the old and new values.
+    """Log one entry per object for this user.
 
     Anyone who may view the history sees the message, so it must contain no masked values. Dead
     letters are logged as Job, whichever page they were changed on.
@@ -41,6 +49,24 @@ def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int
         )
         for one, message in done
     )
+
+
+def keyed_jobs(jobs: JobQuerySet) -> dict[int, Job]:
+    """Return the jobs whose keys `record` can mask exactly, with the columns that it needs."""
+    is_small = LessThanOrEqual(sql.Bytes("payload_text"), SEARCHED_FOR_KEY)
+    rows = jobs.filter(is_small, job_id__isnull=False).only("queue", "job_id", *SECRET_COLUMNS)
+    return {job.pk: job for job in rows}
+
+
+def without_values(message: str) -> str:
+    """Return an entry's message without the values that an earlier release has logged."""
+    return _DIFF.sub("", message)
+
+
+def masked_name(entry: LogEntry) -> str:
+    """Return the name of an entry's object, whose key an earlier release has logged unmasked."""
+    name = Redactor(conf.current().secret_keys).hide(entry.object_repr)
+    return _JOB_KEY.sub(lambda key: hide_generated(key[0]), name)
 
 
 def _write(given: Iterable[LogEntry]) -> None:

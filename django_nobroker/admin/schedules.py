@@ -42,7 +42,7 @@ from ..values.recurrence import (
 )
 from . import databases, journal
 from .display import cells
-from .pages import BaseAdmin, sees_secrets
+from .pages import REPEATS_SECRET, BaseAdmin, sees_secrets
 
 if TYPE_CHECKING:
     _Form = forms.ModelForm[Schedule]
@@ -258,8 +258,17 @@ class ScheduleAdmin(BaseAdmin):
         """Return a periodic job by its name, which may be escaped as in the log."""
         found = super().get_object(request, object_id, from_field)
         if found is None and "\\" in object_id:
-            return super().get_object(request, journal.as_written(object_id), from_field)
+            found = super().get_object(request, journal.as_written(object_id), from_field)
+        if found is not None:
+            # Decided here, because a form changes the payload of its instance.
+            found.needs_unmask = not sees_secrets(request) and JobTexts(found).repeats_secret
         return found
+
+    def render_change_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        """Say why the form is read-only, if that is because of a secret."""
+        if getattr(kwargs.get("obj"), "needs_unmask", False) and may(request, "change_schedule"):
+            messages.warning(request, REPEATS_SECRET)
+        return super().render_change_form(request, *args, **kwargs)
 
     def history_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
         """Show the history, escaping the name if the log's character set requires it."""
@@ -286,7 +295,8 @@ class ScheduleAdmin(BaseAdmin):
         return may(request, "add_schedule")
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        return may(request, "change_schedule") and not (obj and obj.from_settings)
+        is_locked = obj and (obj.from_settings or getattr(obj, "needs_unmask", False))
+        return may(request, "change_schedule") and not is_locked
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return may(request, "delete_schedule") and not (obj and obj.from_settings)

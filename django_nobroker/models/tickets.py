@@ -58,10 +58,11 @@ def is_task_key(gate: str, count: int | None = TASK_COUNT) -> bool:
 def shown(gate: str, *, for_naming: bool = False) -> str:
     """Return the name of a gate for pages and commands. `controls.stored` reverses this.
 
-    For `for_naming`, see `credentials.in_value`.
+    For `for_naming`, see `NamingKeys`.
     """
     kind, colon, key = gate.partition(":")
-    return kind + colon + masked_key(key, conf.current().secret_keys, for_naming=for_naming)
+    keys = conf.current().naming_keys if for_naming else conf.current().secret_keys
+    return kind + colon + masked_key(key, keys)
 
 
 class Dependency(NamedTuple):

@@ -7,6 +7,7 @@ Every output (admin, exports, commands, logs, email, error trackers) gets these 
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Container
 from dataclasses import replace
@@ -16,14 +17,14 @@ from typing import Any, Self
 from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 
-from .. import conf
+from .. import conf, tasks
 from ..exceptions import SerializationError
 from ..integrations import adapters
 from ..models import Job, Schedule, Step
 from ..tasks.secrets import ALL, secret_positions
 from ..values import masks, payloads
 from ..values.failures import Failure
-from ..values.redaction import Redactor
+from ..values.redaction import Redactor, hide_generated
 
 # Control characters except tab and newline, invisible and bidirectional characters, which could
 # mislead a reader or a terminal, and surrogates, which cannot be encoded.
@@ -33,18 +34,24 @@ _UNPRINTABLE = re.compile(
 )
 # JSON longer than N characters is too slow to indent, or to search for secrets at each retry.
 LONG = 500_000
+# The columns that tell which secrets a job has.
+SECRET_COLUMNS = ("task", "backend", "payload_text", "metadata_text")
 
 
 class JobTexts:
     """The texts of a job or schedule, with secrets masked unless `with_secrets` is true.
 
     A secret is a value in the payload, metadata, a step or a message whose key, or whose parameter
-    in the task's signature, matches SECRET_KEYS, or a credential inside a string such as a URL.
-    Long secrets are also masked wherever they are repeated.
+    in the task's signature, is a secret's name, or a credential inside a string such as a URL.
+    Long secrets are also masked wherever they are repeated, and so are those of the settings.
     """
 
-    def __init__(self, job: Job | Schedule, *, with_secrets: bool = False) -> None:
+    def __init__(
+        self, job: Job | Schedule, *, with_secrets: bool = False, may_import: bool = True
+    ) -> None:
         self.job = job
+        # Whether `hide` may import the task's module to learn the names of its parameters.
+        self._may_import = may_import
         self.keys = () if with_secrets else (*conf.current().secret_keys, masks.OPAQUE)
         # How many of the job's `received_texts` the redactor knows.
         self._learned = 0
@@ -111,6 +118,22 @@ class JobTexts:
         except SerializationError:
             return self.payload
         return pretty_json(masks.mask(value, self.payload_keys, self.positions))
+
+    @property
+    def repeats_secret(self) -> bool:
+        """Whether a secret is repeated where a form would show it, or an edit could reveal it."""
+        try:
+            value = masks.mask(_decode(self.job.payload_text), self.payload_keys, self.positions)
+        except SerializationError:
+            return False
+        if self.redactor.hide_inside(value) != value:
+            return True
+        if not isinstance(job := self.job, Job):
+            return False
+        # These are masked only as long as the payload has the secret.
+        others = f"{job.job_id}\n{job.subject}\n{job.metadata_text}"
+        remaining = Redactor(self.keys).learn(self._metadata_text, self.keys)
+        return self.hide(others) != remaining.hide(others)
 
     @property
     def arguments(self) -> str:
@@ -200,9 +223,27 @@ class JobTexts:
             # Errors must not show them either.
             redactor = Redactor(self.keys).learn(text, (*keys, "kwargs"), self.positions)
         else:
-            positions = secret_positions(self.job.task, self.keys)
-            redactor = Redactor(self.keys).learn(text, keys, positions)
+            redactor = Redactor(self.keys).learn(text, keys, self._secret_parameters())
         return redactor.learn(self._metadata_text, self.keys)
+
+    def _secret_parameters(self) -> Container[int]:
+        task = self.job.task
+        if self._may_import or not task or self.is_message or tasks.if_imported(task):
+            return secret_positions(task, self.keys)
+        return ALL
+
+
+def shown_name(job: Job, name: str, *, longest: float = math.inf) -> str:
+    """Mask a job's key, its subject or the key of one of its gates, without a query or an import.
+
+    If the payload isn't loaded, or is longer than `longest`, whatever looks generated is masked.
+    """
+    texts = JobTexts(job, may_import=False)
+    if all(map(job.holds, SECRET_COLUMNS)) and len(job.payload_text) <= longest:
+        return texts.hide(name)
+    name = Redactor(texts.keys).hide(name)
+    # The subject of a Celery message is the ID of its task.
+    return name if job.holds("backend") and texts.is_message else hide_generated(name)
 
 
 def remember_secrets(job: Job, name: str, value: Any) -> Any:

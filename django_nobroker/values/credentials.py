@@ -1,4 +1,4 @@
-"""Recognizes secrets by their name, and by their place in a URL, a header or a connection string.
+"""Recognizes secrets by their name, by their place in a text such as a URL, and from the settings.
 
 The patterns take linear time, because payloads and errors can hold anything.
 """
@@ -8,6 +8,13 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
+from typing import Any
+from urllib.parse import quote, quote_plus
+
+from django.core.signals import setting_changed
+from django.dispatch import receiver
+
+from .. import compat
 
 MASK = "●●●●●●"
 # The start and the end of a secret in a text.
@@ -33,6 +40,16 @@ _RESET_TOKEN = re.compile(
     r"(?:[/=-]|%2[Ff]|%3[Dd])(?!backup|bundle|client|device|export|folder|import)"
     r"[b-k][0-9a-z]{5}-([0-9a-f]{32})(?![\w-]|\.\w)"
 )
+# The signature of a value from django.core.signing: SHA-256 or SHA-512 in Base64, after a colon or
+# a timestamp. Unlike a slug, it has a capital inside a word.
+_SIGNATURE = re.compile(
+    r"(?::(?<!sha256:)(?<!SHA256:)|%(?:25)?3[Aa]|[/.][12][0-9A-Za-z]{5}[/.])"
+    r"(?=[\w-]{43})(?=[\w-]{0,41}[^\W_][A-Z])"
+    r"([\w-]{42}[AEIMQUYcgkosw048]|[\w-]{85}[AQgw])(?![\w=+-])",
+    re.ASCII,
+)
+# The signature of a JWT, or its encrypted parts. The start matches alone, so it is read only once.
+_JWT = re.compile(r"eyJ[\w-]*+(?:\.[\w-]*+\.((?:[\w-]++\.){0,2}[\w-]{20,}+))?", re.ASCII)
 # The body of a PEM block with a private key. Its line breaks may be escaped, and its end cut off.
 # In the traceback of an exception group, each line starts with "|".
 _PRIVATE_KEY = re.compile(
@@ -63,11 +80,56 @@ _WORD = re.compile(r"[A-Za-z][a-z-]*")
 # as the last word of a name: db_pass, basicAuth, login[pwd].
 _SHORT_WORDS = "pwd|pass|jwt|auth"
 _SHORT_NAME = re.compile(rf"(?:(?<![A-Za-z])|(?<=[a-z])(?=[A-Z]))(?i:{_SHORT_WORDS})\]?\Z")
+# More last words of secret names, with "_" between words. Whole words keep preset_code and
+# signing_key_id readable.
+_LAST_WORDS = (
+    "[ht]?otp|pin|ssn|cvc|psk|pw|bearer|mnemonic|credit_?card|card_?no|cc_?number|magic_?link|"
+    "auth_?headers?|code_?verifier|seed_?phrase|recovery_?phrase|otp_?seed|totp_?seed|"
+    "social_?security_?number|bank_?account_?number"
+)
+_KEY_KINDS = (
+    "signing|hmac|encryption|decryption|crypto|cipher|aes|rsa|fernet|master|ssh|gpg|pgp|tls|ssl|"
+    "priv|deploy|session|licen[cs]e|activation|confirmation|verification|reset|recovery|o?auth|"
+    "jwt|t?otp|app|application|consumer|subscription|shared|webhook|(?:service|storage)_?account"
+)
+_CODE_KINDS = (
+    "t?otp|mfa|2_?fa|two_?factor|one_?time|sms|verification|verify|reset|recovery|backup|"
+    "activation|o?auth|access|security|login|pass|cvc|pin(?=_)"
+)
+_SECRET_ENDING = re.compile(
+    rf"(?<![a-z])(?:{_LAST_WORDS}|(?:{_KEY_KINDS})_?keys?|(?:{_CODE_KINDS})_?codes?)"
+    r"(?:_?\d+|_(?:hex|b64|base64|pem|value))?_?\Z"
+)
+# A name with such an ending contains one of these.
+_ENDING_PARTS = ("key", "code", *re.sub(r"\[\w+\]\?|.\?", "", _LAST_WORDS).split("|"))
+_WORD_BREAK = re.compile(r"[^A-Za-z0-9]++|(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 # Names of query parameters that are secret if their value is long.
 _AMBIGUOUS_NAMES = ("key", "sig", "auth", "jwt", "code", "appid", "app_id", "app-id")
 # Names of query parameters that are always secret, unlike sort_key or cache_key.
 _KEY_PARAMETER = re.compile(r"(?:app|application|auth|licen[cs]e|subscription)[_.-]?key\Z")
 _SHORT, _LONG = 6, 16
+
+# Masking a shorter setting could hide ordinary text, or confirm a guess at a weak password.
+_SHORTEST_SETTING = 12
+# How deep to look into settings such as DATABASES.
+_SETTINGS_DEPTH = 6
+_KEY_SETTING = re.compile(r"(?i:(?<![a-z])keys?(?![a-z])(?!.prefix))")
+_PUBLIC_SETTING = re.compile(r"(?i:public|publishable|(?:site|cache)_?key)")
+# A URL, a file's path, a host or a dotted path.
+_LOCATION = re.compile(r"\w++://.*|/[a-z]++/[\w./-]*+|\.?(?:[a-z_][a-z0-9_-]*+\.){2,}\w++")
+# Unlike words and dates, a generated value has a long part with a digit, or a very long part.
+_GENERATED_PART = re.compile(r"(?=[^-_./\s]{0,9}\d)[^-_./\s]{10}|[^-_./\s]{20}")
+
+
+class NamingKeys(tuple[str, ...]):
+    """The secret words with which gates are named.
+
+    A gate's stored name hashes the secrets in its key, so recognizing more of them would rename
+    existing keys. With these words, the functions here recognize a fixed set: any new rule must
+    leave them out.
+    """
+
+    __slots__ = ()
 
 
 def plain_key(key: str) -> str:
@@ -76,8 +138,8 @@ def plain_key(key: str) -> str:
 
 
 def is_secret(key: str, keys: Sequence[str]) -> bool:
-    """Return whether a key or parameter name contains one of `keys`, or ends in a short word."""
-    return is_listed(key, keys) or _is_short_name(key, keys)
+    """Return whether a key or parameter name contains one of `keys`, or ends like a secret's."""
+    return is_listed(key, keys) or _is_short_name(key, keys) or _has_secret_ending(key, keys)
 
 
 def is_listed(key: str, keys: Sequence[str]) -> bool:
@@ -90,37 +152,39 @@ def _is_short_name(name: str, keys: Sequence[str]) -> bool:
     return bool(keys and _SHORT_NAME.search(name[-6:]))
 
 
+def _has_secret_ending(name: str, keys: Sequence[str]) -> bool:
+    return bool(keys) and not isinstance(keys, NamingKeys) and _matches_ending(name[-40:])
+
+
+@lru_cache(maxsize=4096)
+def _matches_ending(name: str) -> bool:
+    return bool(_SECRET_ENDING.search(_WORD_BREAK.sub("_", name).lower()))
+
+
 def precedes_secret(item: object, keys: Sequence[str]) -> bool:
     """Return whether the next item of a list is secret, as after "--password"."""
     if not (isinstance(item, str) and _LEADING_NAME.fullmatch(item)):
         return False
-    return plain_key(item).endswith(tuple(keys))
+    return plain_key(item).endswith(tuple(keys)) or _has_secret_ending(item, keys)
 
 
-def in_value(text: str, keys: Sequence[str], *, for_naming: bool = False) -> list[Span]:
-    """Return where a string of a payload or result has secrets, in order.
-
-    `for_naming` leaves out the tokens of reset links. A gate's stored name hashes the secrets in
-    its key, so recognizing more of them there would rename existing keys.
-    """
-    tokens = [] if for_naming else _reset_tokens(text)
+def in_value(text: str, keys: Sequence[str]) -> list[Span]:
+    """Return where a string of a payload or result has secrets, in order."""
+    tokens = _tokens(text, keys)
     if not any(mark in text for mark in ("=", ":", "%", "-----")) and "bearer " not in text.lower():
         return tokens
     named = (span for _name, span, is_prose in _named(text, keys) if not is_prose)
     return merged([*_unmistakable(text, keys), *named, *tokens])
 
 
-def in_error(
-    text: str, keys: Sequence[str], known: Container[str], *, for_naming: bool = False
-) -> Iterator[Span]:
+def in_error(text: str, keys: Sequence[str], known: Container[str]) -> Iterator[Span]:
     """Yield where an error has secrets.
 
     Errors contain prose and source code, such as "Invalid token: expired" and `token=token`. So a
     value that follows a secret name counts only if it is a `known` secret, is quoted and no
-    ordinary word, or looks random. For `for_naming`, see `in_value`.
+    ordinary word, or looks random.
     """
-    if not for_naming:
-        yield from _reset_tokens(text)
+    yield from _tokens(text, keys)
     yield from _unmistakable(text, keys)
     if named := list(_named(text, keys)):
         # Search again without class names: in "TokenError: api_key=...", the name reads as a value.
@@ -130,9 +194,14 @@ def in_error(
         # As in the repr() of a dictionary.
         is_quoted = text[start - 1] in "\"'" and " " not in value and not _WORD.fullmatch(value)
         is_likely = (is_quoted and len(value) >= _SHORT) or _is_random(value)
-        is_named = plain_key(name).endswith(tuple(keys)) or _is_short_name(name, keys)
-        if value in known or (is_likely and is_named):
+        if value in known or (is_likely and _ends_as_secret(name, keys)):
             yield start, end
+
+
+def _ends_as_secret(name: str, keys: Sequence[str]) -> bool:
+    """Return whether a name is that of the secret itself, unlike token_type."""
+    is_listed_last = plain_key(name).endswith(tuple(keys))
+    return is_listed_last or _is_short_name(name.lower(), keys) or _has_secret_ending(name, keys)
 
 
 def merged(spans: Iterable[Span]) -> list[Span]:
@@ -146,8 +215,61 @@ def merged(spans: Iterable[Span]) -> list[Span]:
     return joined
 
 
-def _reset_tokens(text: str) -> list[Span]:
-    return [match.span(1) for match in _RESET_TOKEN.finditer(text)] if "-" in text else []
+def _tokens(text: str, keys: Sequence[str]) -> list[Span]:
+    """Return where a text has the tokens of links, and the secrets of the settings."""
+    if len(text) < _SHORTEST_SETTING or isinstance(keys, NamingKeys):
+        return []
+    spans = []
+    for pattern in (_RESET_TOKEN, _SIGNATURE, _JWT) if len(text) > 2 * _LONG else ():
+        spans += [match.span(1) for match in pattern.finditer(text) if match[1]]
+    # Only as a whole: masking the start of one would confirm a guess at each character.
+    for secret in filter(text.__contains__, _secret_settings(tuple(keys))):
+        spans += [match.span() for match in re.finditer(re.escape(secret), text)]
+    return merged(spans) if spans else spans
+
+
+@lru_cache(maxsize=32)
+def _secret_settings(keys: tuple[str, ...]) -> frozenset[str]:
+    """Return the secrets in the project's settings, in each form in which a text may quote them."""
+    forms: set[str] = set()
+    for secret in _secrets_of(compat.setting_values(), keys):
+        raw = secret.encode(errors="replace")
+        forms |= {secret, repr(secret)[1:-1], quote(raw), quote(raw, safe=""), quote_plus(raw)}
+    return frozenset(forms)
+
+
+@receiver(setting_changed)
+def _forget_settings(**kwargs: Any) -> None:
+    _secret_settings.cache_clear()
+
+
+def _secrets_of(value: Any, keys: Sequence[str], path: tuple[str, ...] = ()) -> Iterator[str]:
+    """Yield the secrets in a setting, which has this path of names."""
+    # Unlike isinstance(), this doesn't evaluate a lazy object.
+    kind = type(value)
+    if len(path) > _SETTINGS_DEPTH:
+        return
+    if issubclass(kind, dict):
+        for name, item in value.items():
+            yield from _secrets_of(item, keys, (*path, str(name)))
+    elif issubclass(kind, list | tuple):
+        for item in value:
+            yield from _secrets_of(item, keys, (*path, path[-1]))
+    elif issubclass(kind, str | bytes):
+        text = value.decode(errors="replace") if issubclass(kind, bytes) else value
+        if _is_secret_setting(path, text.strip(), keys):
+            yield text.strip()
+
+
+def _is_secret_setting(path: Sequence[str], value: str, keys: Sequence[str]) -> bool:
+    name = path[-1]
+    if len(value) < _SHORTEST_SETTING or _LOCATION.fullmatch(value) or _PUBLIC_SETTING.search(name):
+        return False
+    if _ends_as_secret(name, (*keys, "secretkey")):
+        return True
+    # A name such as STRIPE_KEY or TOKEN_HEADER leaves it open, so the value decides.
+    may_be_secret = any(is_secret(part, keys) or _KEY_SETTING.search(part) for part in path)
+    return may_be_secret and bool(_GENERATED_PART.search(value))
 
 
 def _unmistakable(text: str, keys: Sequence[str]) -> Iterator[Span]:
@@ -173,7 +295,8 @@ def _parameters(
     while parameter := names.search(text, position):
         position, name = parameter.end(), parameter[1].lower()
         is_ambiguous = name in _AMBIGUOUS_NAMES
-        if not (is_ambiguous or is_secret(name, keys) or _KEY_PARAMETER.search(name)):
+        is_named = is_secret(name, keys) or _has_secret_ending(parameter[1], keys)
+        if not (is_ambiguous or is_named or _KEY_PARAMETER.search(name)):
             continue
         if found := values.match(text, position):
             position = found.end()
@@ -190,7 +313,10 @@ def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
     position = 0
     while found := _NAME.search(text, position):
         position, name = found.end(), found[1].lower()
-        if not is_secret(name, keys):
+        if not (is_secret(name, keys) or _has_secret_ending(found[1], keys)):
+            continue
+        if _has_secret_ending(found[1], keys) and _starts_with_name(text, position, keys):
+            # As in "Invalid PIN: password='...'", where only the second name has a value.
             continue
         if found[2] is None and not precedes_secret(name, keys):
             continue
@@ -204,7 +330,12 @@ def _named(text: str, keys: Sequence[str]) -> Iterator[tuple[str, Span, bool]]:
         value = text[start:position]
         if _is_value(name, value):
             is_bare = found[2] == ":" and start == found.end() and "-" not in name
-            yield name, (start, position), is_bare and bool(_WORD.fullmatch(value.rstrip(".")))
+            yield found[1], (start, position), is_bare and bool(_WORD.fullmatch(value.rstrip(".")))
+
+
+def _starts_with_name(text: str, position: int, keys: Sequence[str]) -> bool:
+    found = _NAME.match(text, position)
+    return found is not None and is_secret(found[1], keys)
 
 
 def _may_have_name(text: str, keys: Sequence[str]) -> bool:
@@ -217,7 +348,7 @@ def _may_have_name(text: str, keys: Sequence[str]) -> bool:
 
 @lru_cache(maxsize=32)
 def _name_parts(keys: tuple[str, ...]) -> tuple[str, ...]:
-    return (*map(plain_key, keys), *_SHORT_WORDS.split("|"))
+    return (*map(plain_key, keys), *_SHORT_WORDS.split("|"), *_ENDING_PARTS)
 
 
 def _is_value(name: str, value: str) -> bool:

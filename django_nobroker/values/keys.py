@@ -25,10 +25,10 @@ def whole_number_in(text: str) -> int | None:
     return int(text) if is_number and int(text) < 2**63 else None
 
 
-def masked_key(key: str, secret_keys: Sequence[str], *, for_naming: bool = False) -> str:
+def masked_key(key: str, secret_keys: Sequence[str]) -> str:
     """Return a gate's key with its credentials masked, and then a suffix that identifies it."""
     masked = key
-    found = credentials.in_error(key, secret_keys, (), for_naming=for_naming) if secret_keys else ()
+    found = credentials.in_error(key, secret_keys, ()) if secret_keys else ()
     for start, end in reversed(credentials.merged(found)):
         if not (key[start - 1] == ":" and _DIGEST.fullmatch(key, start, end)):
             masked = masked[:start] + credentials.MASK + masked[end:]

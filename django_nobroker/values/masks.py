@@ -15,10 +15,11 @@ from typing import Any
 from ..exceptions import SerializationError
 from . import credentials
 from .credentials import MASK as MASK
+from .credentials import NamingKeys, precedes_secret
 from .credentials import is_secret as is_secret
-from .credentials import precedes_secret
 
-# A value is secret if its key contains one of these, ignoring case and punctuation.
+# A value is secret if its key contains one of these, ignoring case and punctuation. The stored
+# names of gates depend on this list, so further names belong in `credentials`.
 SECRET_KEYS = (
     "password",
     "passwd",
@@ -66,28 +67,10 @@ def unmask(edited: Any, original: Any, keys: Sequence[str], positions: Container
     return _replaced(edited, keys, put_back, positions, lambda text: _restored(text, hidden, keys))
 
 
-def compared(
-    edited: Any, original: Any, keys: Sequence[str], mark: str, positions: Container[int] = ()
-) -> Any:
-    """Return an edited value, its secrets masked as in the original, and `mark` for new ones."""
-    known = secrets_in(original, keys, positions)
-
-    def masked(value: Any) -> str:
-        return f"{MASK} {known.index(value) + 1}" if value in known else mark
-
-    return _replaced(edited, keys, masked, positions)
-
-
-def secrets_in(
-    value: Any, keys: Sequence[str], positions: Container[int] = (), *, for_naming: bool = False
-) -> list[Any]:
-    """Return the secrets of a JSON value, in the order in which `mask` numbers them.
-
-    With `for_naming`, return those that the stored name of a gate hashes, which must never change.
-    They include counts such as max_tokens=500, and leave out the tokens of reset links.
-    """
+def secrets_in(value: Any, keys: Sequence[str], positions: Container[int] = ()) -> list[Any]:
+    """Return the secrets of a JSON value, in the order in which `mask` numbers them."""
     found: list[Any] = []
-    _replaced(value, keys, found.append, positions, for_naming=for_naming)
+    _replaced(value, keys, found.append, positions)
     return found
 
 
@@ -98,6 +81,11 @@ def marked(edited: Any, keys: Sequence[str], mark: str, positions: Container[int
 
 def is_masked(key: str, value: Any, keys: Sequence[str]) -> bool:
     """Return whether a key makes its value secret. A count such as max_tokens=500 isn't."""
+    if isinstance(keys, NamingKeys):
+        return is_secret(key, keys)
+    if type(value) is bool:
+        # Without the endings, which also name options: pin=True, require_otp=False.
+        return is_secret(key, NamingKeys(keys))
     if type(value) is int and credentials.plain_key(key).endswith("tokens"):
         # Another word may still match, as in secret_tokens.
         return is_secret(key, [word for word in keys if word != "token"])
@@ -110,8 +98,6 @@ def _replaced(
     replace: Callable[[Any], Any],
     positions: Container[int] = (),
     rewrite: Callable[[str], str] | None = None,
-    *,
-    for_naming: bool = False,
 ) -> Any:
     """Return a copy of a JSON value with `replace` applied to each secret, in document order.
 
@@ -131,13 +117,12 @@ def _replaced(
         elif isinstance(item, str) and rewrite:
             parent[place] = rewrite(item)
         elif isinstance(item, str):
-            spans = credentials.in_value(item, keys, for_naming=for_naming)
-            parent[place] = _replaced_inside(item, spans, replace)
+            parent[place] = _replaced_inside(item, credentials.in_value(item, keys), replace)
         elif isinstance(item, dict):
             parent[place] = copy = item.copy()
             value_key = _secret_value_key(item, keys)
             for key in reversed(item):
-                hides = is_secret(key, keys) if for_naming else is_masked(key, item[key], keys)
+                hides = is_masked(key, item[key], keys)
                 stack.append((copy, key, hides or key == value_key))
         elif isinstance(item, list):
             parent[place] = items = item.copy()

@@ -40,6 +40,8 @@ _SCALAR = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d[\d.e+-]*')
 # The token in "Bearer token", and the values in "name=value; name=value".
 _PART = re.compile(r'(?:^[\w-]++ |=)"?+([^\s;,"=]++=*+)(?=$|[;,"])')
 _WORD = re.compile(rf"[A-Za-z][a-z]{{,{UNIQUE - 2}}}")
+# What looks generated, unlike a word or a short number.
+_GENERATED = re.compile(r"(?<![^\W_])(?:(?=[^\W_]*\d)[^\W_]{10,}|[^\W_]{20,})")
 _PLAIN = re.compile(r"[\w.~-]*", re.ASCII)
 
 
@@ -140,6 +142,11 @@ class Redactor:
         """Return the length of the longest end of a word with which the text starts."""
         backwards = text[::-1]
         return max((_overlap(backwards, word[::-1]) for word in self._words), default=0)
+
+
+def hide_generated(name: str) -> str:
+    """Mask each part of a short text that could be a token, for when the secrets aren't known."""
+    return _GENERATED.sub(MASK, name)
 
 
 def _strings_in(secrets: Iterable[Any]) -> Iterator[str]:

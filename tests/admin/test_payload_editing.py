@@ -40,8 +40,7 @@ class PayloadEditingTests(TestCase):
         self.assertEqual(fresh(self.job).payload, {"to": "bea", "password": "canary"})
         self.assertEqual(fresh(self.job).state, "ready")
         note = LogEntry.objects.get().change_message
-        self.assertIn('- "to": "ann", + "to": "bea",', note)
-        self.assertNotIn("canary", note)
+        self.assertEqual(note, "Payload edited and job retried. Changed: to.")
 
     def test_own_time_limit_is_shown_previewed_and_changed(self):
         alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
@@ -84,7 +83,12 @@ class PayloadEditingTests(TestCase):
         self.post(self.form(), payload=kept, save="yes")
         self.assertEqual(fresh(self.job).payload["password"], "canary")
         note = LogEntry.objects.get().change_message
-        self.assertEqual(note.count("new value, not shown"), 2)
+        self.assertEqual(note, "Payload edited. Changed: token, cvv.")
+
+    def test_retyping_a_masked_secret_is_logged_as_a_change(self):
+        self.post(self.form(), payload='{"to": "ann", "password": "canary"}', save="yes")
+        note = LogEntry.objects.get().change_message
+        self.assertEqual(note, "Payload edited. Changed: password.")
 
     def test_replaced_secret_stays_hidden_in_errors(self):
         self.post(self.form(), payload='{"password": "new"}', save="yes")
@@ -107,8 +111,7 @@ class PayloadEditingTests(TestCase):
         self.post(values, save="yes")
         self.assertEqual(fresh(self.job).payload["token"], "canary 3")
         note = LogEntry.objects.get().change_message
-        self.assertIn("new value, not shown", note)
-        self.assertNotIn("canary", note)
+        self.assertEqual(note, "Payload edited. Changed: to, token.")
 
     @tag("exhaustive")
     def test_invalid_input_shows_an_error_and_keeps_the_text(self):

@@ -271,7 +271,7 @@ def note_actions(user, now):
             (30, jobs, *job, "Retry. Before: Dead. After: ready, attempts reset.")
             for job in retried
         ),
-        (12, jobs, *retried[3], 'Payload edited and job retried. - "width": 48 + "width": 480'),
+        (12, jobs, *retried[3], "Payload edited and job retried. Changed: kwargs.width."),
         (0, queues, "newsletter", "queue newsletter", "Paused."),
     ]
     LogEntry.objects.bulk_create(

@@ -2,13 +2,13 @@
 
 Jobs that wait during a deploy keep their names. If a new release named the same key differently, a
 unique job could run twice, and a limit could be exceeded. Names hash the values that the masks
-recognize, so before you extend the masks, make `for_naming` leave out the new ones.
+recognize, so before you extend the masks, leave the new rule out for `NamingKeys`.
 """
 
 import hashlib
 import json
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, override_settings
 
 from django_nobroker.transitions.gates.keys import Keys
 
@@ -24,6 +24,18 @@ NAMES = """
     session_id session_key sid sig signature sort_key ssn state subscription_key tax_id ticket
     token totp url user user_key webhook x-api-key
 """
+MORE_NAMES = """
+    AuthHeader card_pin cardPin consumer_key encryption_key hmac_key master_key mfa_code otp_code
+    recovery_codes signing_key ssh_key tax_number verification_code webhookSigningKey
+"""
+SIGNATURE = "r5Zk3VbQx0aLm7TnYc1Hd9PsWe2Ju4Gf6Ri8Ko-Nq_A"
+TOKENS = [
+    f"{URL}/confirm/Nw:1vQx2a:{SIGNATURE}/",
+    f"{URL}?next=Nw%3A{SIGNATURE}",
+    f"eyJhbGciOiJIUzI1NiJ9.eyJ1c2VyIjo3fQ.{SIGNATURE}",
+    f"{URL}/{VALUE}/latest",
+    f"pin: password={VALUE}",
+]
 
 
 def name_of(key, payload, kind="ordered"):
@@ -103,3 +115,21 @@ class NameTests(SimpleTestCase):
     def test_values_that_may_be_secret_keep_their_names(self):
         names = json.dumps([places(name) for name in NAMES.split()])
         self.assertEqual(hashlib.sha256(names.encode()).hexdigest()[:16], "f6fee8cfed2f2400")
+
+    @override_settings(RATES_API_KEY=VALUE)
+    def test_names_depend_on_the_project_s_words_alone(self):
+        for words, expected in [
+            (None, "ffc0818ab4b318b3"),
+            ([], "e105cf2fd1399d63"),
+            (["tax_number"], "00d8cd162030232c"),
+            (["password", "Signing-Key", "otp"], "67f7b3bbf5d117cc"),
+        ]:
+            with override_settings(NOBROKER={} if words is None else {"SECRET_KEYS": words}):
+                names = [places(name) for name in (NAMES + MORE_NAMES).split()]
+                for field in ("url", "auth", "token", "otp"):
+                    for value in (*TOKENS, True, 5):
+                        keys = (f"{{{field}}}", f"{{{field}}} {SIGNATURE}")
+                        names += [name_of(key, {field: value}) for key in keys]
+            digest = hashlib.sha256(json.dumps(names).encode()).hexdigest()[:16]
+            with self.subTest(words=words):
+                self.assertEqual(digest, expected)

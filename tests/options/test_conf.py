@@ -7,6 +7,7 @@ from django.test import SimpleTestCase, override_settings
 
 from django_nobroker import BackoffPolicy, Queue, QueueError, conf
 from django_nobroker.checks import check_settings
+from django_nobroker.values.masks import SECRET_KEYS
 
 
 class CurrentTests(SimpleTestCase):
@@ -126,8 +127,8 @@ class ProblemTests(SimpleTestCase):
         for value in ("token", ["token", ""], ["--"], [1], None):
             with self.subTest(value=value):
                 self.assertProblem({"SECRET_KEYS": value}, "nobroker.E008")
-        with override_settings(NOBROKER={"SECRET_KEYS": ["API-Key"]}):
-            self.assertEqual(conf.current().secret_keys, ("apikey",))
+        with override_settings(NOBROKER={"SECRET_KEYS": ["API-Key", "Tax-Number"]}):
+            self.assertEqual(conf.current().secret_keys, (*SECRET_KEYS, "taxnumber"))
 
     def test_metrics_token_is_validated_and_never_shown(self):
         for value in (5, b"x", "two words", "from-a-file\n", "naïve"):

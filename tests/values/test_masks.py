@@ -1,12 +1,14 @@
 """Masks: they hide secrets, which are restored when the payload is saved."""
 
+from urllib.parse import quote
+
+from django.core import signing
 from django.test import SimpleTestCase
 
 from django_nobroker import SerializationError
 from django_nobroker.values.masks import (
     MASK,
     SECRET_KEYS,
-    compared,
     marked,
     mask,
     unmask,
@@ -35,6 +37,67 @@ class MaskTests(SimpleTestCase):
     def test_scalars_and_plain_lists_have_no_secrets(self):
         for value in ("password", 1, None, ["token"], []):
             self.assertEqual(mask(value, SECRET_KEYS), value)
+
+
+class NameTests(SimpleTestCase):
+    secret = """
+        signing_key hmac_key encryption_key license_key ssh_key master_key session_key otp otp_code
+        verification_code recovery_codes pin ssn cvc auth_header webhookSigningKey X-Auth-Key
+        SSHKey card_pin pin_code cvc2 two_factor_code fernet_keys signing_key_b64 card[cvc]
+    """
+    harmless = """
+        cache_key sort_key idempotency_key s3_key primary_key public_key key country_code pins
+        status_code footprint classname pinned shipping spin preset_code bypass_code pincode
+        signing_key_id ssh_key_name webmaster_key otp_length author_key lessn
+    """
+
+    def test_usual_names_of_keys_and_codes_are_masked_in_every_place(self):
+        for name in self.secret.split():
+            with self.subTest(name):
+                self.assertEqual(mask({name: 4711}, SECRET_KEYS), {name: f"{MASK} 1"})
+                texts = [f"/?{name}=4711"]
+                if "[" not in name:
+                    texts += [f"a=1 {name}=4711", [f"--{name}", "4711"], [[name, "4711"]]]
+                self.assertNotIn("4711", str(mask(texts, SECRET_KEYS)))
+
+    def test_similar_names_stay_readable(self):
+        for name in self.harmless.split():
+            value = {name: 4711, "text": f"a=1 {name}=4711"}
+            self.assertEqual(mask(value, SECRET_KEYS), value)
+
+    def test_options_stay_readable(self):
+        options = {"pin": True, "require_otp": False}
+        self.assertEqual(mask(options, SECRET_KEYS), options)
+
+
+class SignedLinkTests(SimpleTestCase):
+    def test_signatures_are_masked_and_restored(self):
+        for number in range(200):
+            signed = signing.dumps(number)
+            for token, length in [
+                (signed, 43),
+                (quote(signed), 43),
+                (quote(quote(signed)), 43),
+                (signing.Signer().sign(number), 43),
+                (signing.TimestampSigner(sep="/").sign(number), 43),
+                (signing.Signer(algorithm="sha512").sign(number), 86),
+                (f"eyJhbGciOiJIUzI1NiJ9.eyJ1c2VyIjo3fQ.{signed[-43:]}", 43),
+                (f"%2FeyJhbGciOiJkaXIifQ..{'a' * 16}.{'b' * 60}.{signed[-22:]}", 100),
+            ]:
+                for end in ("/", ". Bye", ""):
+                    text = f"Go to https://example.org/confirm/{token}{end}"
+                    masked = mask(text, SECRET_KEYS)
+                    self.assertEqual(masked, text.replace(token[-length:], f"{MASK} 1"))
+                    self.assertEqual(unmask(masked, text, SECRET_KEYS), text)
+
+    def test_hashes_and_slugs_stay_readable(self):
+        texts = [
+            "SHA256:uNiVztksCsDhcc0u9e8BujQXVUpKZIDTMczCvj3tD2s",
+            "sha256:" + "ab12" * 16,
+            "article:How-To-Write-A-Long-Title-In-Forty-Three-Ls",
+            "https://example.org/?state=eyJwYWdlIjoyLCJzb3J0IjoibmFtZSJ9.json",
+        ]
+        self.assertEqual(mask(texts, SECRET_KEYS), texts)
 
 
 class UnmaskTests(SimpleTestCase):
@@ -96,11 +159,6 @@ class ChangeTests(SimpleTestCase):
         typed = {"to": "bea", "password": f"{MASK} 1", "token": "new"}
         shown = {"to": "bea", "password": f"{MASK} 1", "token": "changed"}
         self.assertEqual(marked(typed, SECRET_KEYS, "changed"), shown)
-
-    def test_compared_numbers_known_secrets_and_hides_new_ones(self):
-        edited = {"options": [{"api_key": 123456}], "password": "new", "author": "Bea"}
-        shown = {"options": [{"api_key": f"{MASK} 2"}], "password": "changed", "author": "Bea"}
-        self.assertEqual(compared(edited, PAYLOAD, SECRET_KEYS, "changed"), shown)
 
 
 # Values with the secret "S3cr3tValue" somewhere other than under a secret key.

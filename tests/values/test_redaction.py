@@ -2,8 +2,10 @@
 
 import json
 import random
+from urllib.parse import quote_plus
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, override_settings
+from django.utils.functional import SimpleLazyObject
 
 from django_nobroker.values.failures import clean
 from django_nobroker.values.masks import MASK, SECRET_KEYS, mask, unmask
@@ -110,6 +112,9 @@ class SecretTests(SimpleTestCase):
             with self.subTest(text):
                 self.assertEqual(hidden(text.replace("*", "0123456789abcdefghij")), text)
 
+    def test_secret_after_a_sentence_about_a_code_is_masked(self):
+        self.assertEqual(hidden("Invalid PIN: password='hunter22'"), "Invalid PIN: password='*'")
+
     def test_short_password_in_a_dictionary_is_masked(self):
         self.assertEqual(hidden("{'password': 'hunter2'}"), "{'password': '*'}")
 
@@ -125,3 +130,48 @@ class SecretTests(SimpleTestCase):
         for _ in range(3000):
             text = "".join(generator.choices(parts, k=generator.randint(2, 12)))
             self.assertEqual(unmask(mask(text, SECRET_KEYS), text, SECRET_KEYS), text)
+
+
+class SettingsTests(SimpleTestCase):
+    key = "made7Up2Lm9Xc4Vb8Nn1"
+
+    def test_secrets_of_the_settings_are_masked(self):
+        for name, setting, secret in [
+            ("RATES_API_KEY", self.key, self.key),
+            ("STRIPE_KEY", f"sk_live_{self.key}", f"sk_live_{self.key}"),
+            ("SENDGRID_TOKEN", f"SG.{self.key}.abc", f"SG.{self.key}.abc"),
+            ("SMTP_PASSWORD", "correct-horse-battery", "correct-horse-battery"),
+            ("FERNET_KEY", self.key.encode(), self.key),
+            ("OLD_KEYS", ["", self.key], self.key),
+            ("MAILING", {"providers": [{"api_key": self.key}]}, self.key),
+            ("API_TOKENS", {"rates": self.key}, self.key),
+            ("AWS_SECRET", f"/{self.key}+a=", quote_plus(f"/{self.key}+a=")),
+        ]:
+            with self.subTest(name), override_settings(**{name: setting}):
+                self.assertEqual(hidden(f"503 for /v6/{secret}/latest"), "503 for /v6/*/latest")
+                self.assertEqual(mask(f"/v6/{secret}/", SECRET_KEYS), f"/v6/{MASK} 1/")
+
+    def test_harmless_settings_stay_readable(self):
+        for name, value in {
+            "RATES_TOKEN_URL": "https://rates.example.org/v6/2027",
+            "TOKEN_PATH": "weather-of-the-day",
+            "TOKEN_HOST": "authentication01.eu-west-1.example.org",
+            "JWT_PRIVATE_KEY": "/etc/shop/jwt-2027.pem",
+            "PASSWORD_HASHER": "django.contrib.auth.hashers.PBKDF2SHA1PasswordHasher",
+            "STRIPE_PUBLISHABLE_KEY": f"pk_live_{self.key}",
+            "BANNER_KEY": "homepage-2027-01-05",
+            "DB_PASSWORD": "postgres",
+            "RELEASE": self.key,
+        }.items():
+            with self.subTest(name), override_settings(**{name: value}):
+                self.assertEqual(hidden(f"Cannot use {value}"), f"Cannot use {value}")
+
+    @override_settings(MAPS_KEY=key)
+    def test_start_of_a_setting_is_not_confirmed_by_a_mask(self):
+        self.assertEqual(hidden(self.key[:15], is_cut=True), self.key[:15])
+
+    def test_lazy_and_circular_settings_do_no_harm(self):
+        circle = {"api_key": self.key}
+        circle["self"] = circle
+        with override_settings(CIRCLE=circle, CLIENTS=[SimpleLazyObject(self.fail)]):
+            self.assertEqual(hidden(self.key), "*")

@@ -20,7 +20,7 @@ from django.shortcuts import redirect
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 
-from ... import transitions
+from ... import conf, transitions
 from ...exceptions import QueueError, SerializationError
 from ...models import Job
 from ...output.texts import JobTexts, pretty_json
@@ -31,12 +31,12 @@ from ...reports.jobs import steps
 from ...tasks.calls import ignored_keys
 from ...values import masks, metadata, payloads
 from .. import journal
-from ..pages import sees_secrets
+from ..pages import REPEATS_SECRET, sees_secrets
 from .base import BaseJobPage
 
 # Maximum length of a payload that can be edited in the browser.
 MOST_EDITED = 500_000
-# Maximum length of the logged diff.
+# Maximum length of the log entry.
 MOST_LOGGED = 2_000
 
 # Context lines around each change, and the maximum lines shown.
@@ -59,9 +59,9 @@ class Edit:
     error: str = ""
     changed_meanwhile: bool = False
     differences: list[Line] | None = None
-    # The payload to store, and its masked form for the log.
+    # The payload to store, and the keys that it changes.
     stored: str = ""
-    logged: str = ""
+    changed: str = ""
 
 
 def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
@@ -71,7 +71,7 @@ def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
     job = page.find(request, str(pk))
     if job is None:
         return page.missing(request, pk)
-    if request.method != "POST":
+    if request.method != "POST" or _would_unmask(request, job):
         return _form(page, request, job)
     given = request.POST
     edited = Edit(job, given.get("payload", ""), given.get("seen", ""), given.get("timeout", ""))
@@ -91,7 +91,8 @@ def edit(page: BaseJobPage, request: HttpRequest, pk: int) -> HttpResponse:
         done += " " + _("Its checkpoints and messages were deleted.")
     if edited.timeout:
         done += " " + _("Its time limit is %s.") % duration(edited.timeout)
-    note = f"{done} {_changes(edited)}"[:MOST_LOGGED]
+    changed = _("Changed: %s.") % edited.changed if edited.changed else ""
+    note = f"{done} {changed}".rstrip()[:MOST_LOGGED]
     if not transitions.correct(
         job,
         edited.stored,
@@ -121,12 +122,18 @@ def _form(page: BaseJobPage, request: HttpRequest, job: Job) -> HttpResponse:
         problem = _("Only waiting and dead jobs can be edited.")
     elif len(job.payload_text) > MOST_EDITED:
         problem = _("This payload is too large to edit here. Use transitions.edit() instead.")
+    elif _would_unmask(request, job):
+        problem = str(REPEATS_SECRET)
     if problem:
         messages.warning(request, problem)
         return redirect(page.address_of(request, "change", job.pk))
     text = JobTexts(job, with_secrets=sees_secrets(request)).editable_payload
     limit = str(job.timeout or "").removesuffix(".0")
     return _show(page, request, Edit(job, text, state_of(job), limit), "payload_form")
+
+
+def _would_unmask(request: HttpRequest, job: Job) -> bool:
+    return not sees_secrets(request) and JobTexts(job).repeats_secret
 
 
 def _check(edited: Edit, *, with_secrets: bool) -> None:
@@ -149,14 +156,15 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
     except (QueueError, SerializationError) as error:
         edited.error = str(error)
         return
-    mark = _("new value, not shown")
-    if with_secrets:
-        logged = masks.compared(typed, original, keys, mark, positions)
-    else:
-        # Use only the input: comparing it with the secrets would confirm a correct guess.
-        logged = masks.marked(typed, keys, mark, positions)
-    edited.logged = pretty_json(logged)
-    shown = pretty_json(typed) if with_secrets else edited.logged
+    # Compare only what the user sees: comparing with the secrets would confirm a correct guess.
+    before = original if with_secrets else masks.mask(original, keys, positions)
+    names = ", ".join(_changed_keys(before, typed, depth=2 if job.task else 1))
+    # A key may repeat a secret of either payload.
+    texts.redactor.learn(edited.stored, conf.current().secret_keys, positions)
+    edited.changed = texts.text(names)
+    if not with_secrets:
+        typed = masks.marked(typed, keys, _("new value, not shown"), positions)
+    shown = pretty_json(typed)
     edited.differences = differences(
         JobTexts(job, with_secrets=with_secrets).editable_payload, shown
     )
@@ -183,16 +191,23 @@ def _value_of(job: Job) -> Any:
         return None
 
 
-def _changes(edited: Edit) -> str:
-    """Return the diff for the log, with secrets masked."""
-    signs = {(False, True): "+", (True, False): "-"}
-    return " ".join(
-        f"{signs[line.old is not None, line.new is not None]} {line.text.strip()}"
-        for line in differences(
-            JobTexts(edited.job, with_secrets=False).editable_payload, edited.logged
-        )
-        if (line.old is None) != (line.new is None)
-    )
+def _changed_keys(before: Any, after: Any, *, depth: int, path: str = "") -> Iterator[str]:
+    """Yield where two JSON values differ, such as `kwargs.email` or `args[0]`."""
+    if depth and type(before) is type(after) and isinstance(before, dict | list):
+        old, new = _items(before), _items(after)
+        for key in old | new:
+            # Unlike None, the default equals no JSON value.
+            values = old.get(key, ...), new.get(key, ...)
+            yield from _changed_keys(*values, depth=depth - 1, path=path + key)
+    # Unlike ==, this tells 1 from true.
+    elif repr(before) != repr(after):
+        yield path.removeprefix(".") or _("the payload")
+
+
+def _items(value: dict[str, Any] | list[Any]) -> dict[str, Any]:
+    if isinstance(value, dict):
+        return {f".{key}": item for key, item in value.items()}
+    return {f"[{index}]": item for index, item in enumerate(value)}
 
 
 def _checkpoints(request: HttpRequest, job: Job) -> list[str]:

@@ -54,11 +54,10 @@ def job_name(job: Job) -> str:
     return f"#{job.pk} ({name})" if name else f"#{job.pk}"
 
 
-def key(job: Job) -> str:
-    """Return a job's key, without the subject that a periodic job's key starts with."""
-    if job.job_id and slot_of(job.job_id):
-        return job.job_id.removeprefix(f"{job.subject} ")
-    return job.job_id or ""
+def key(job: Any) -> str:
+    """Return a summarized job's key, without the subject that a periodic job's key starts with."""
+    shown: str = job.masked_names["job_id"] or ""
+    return shown.removeprefix(f"{job.masked_names['subject']} ") if slot_of(job.job_id) else shown
 
 
 def call(name: str, job: Any) -> SafeString:

@@ -14,9 +14,9 @@ from django.utils.translation import gettext as _
 
 from ... import sql
 from ...clock import Now
-from ...models import Job, KeyControl, State, Ticket
+from ...models import KeyControl, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, TURN_PREFIX, gate_of_task
-from ...output.texts import JobTexts
+from ...output.texts import printable, shown_name
 from ..gates import Gate
 from ..task_controls import held_tasks, hold_of
 
@@ -66,7 +66,7 @@ def _blocker(job: Any, ticket: Any) -> Blocker:
     if ticket.gate.startswith(TURN_PREFIX):
         return Blocker(_("Waiting behind other jobs with the same keys"))
     gate = Gate(ticket.gate)
-    key = masked(job, gate.key)
+    key = gate.key if gate.has_members else printable(shown_name(job, gate.key))
     # A link to the gate would spell out the masked part.
     link = gate if key == gate.key else None
     if ticket.dead and ticket.kind in (Ticket.Kind.AFTER, Ticket.Kind.ORDERED):
@@ -76,9 +76,3 @@ def _blocker(job: Any, ticket: Any) -> Blocker:
         return Blocker(text, gate)
     text = _("%(kind)s “%(key)s” is paused") if ticket.is_paused else _("%(kind)s “%(key)s”")
     return Blocker(text % {"kind": gate.label, "key": key}, link)
-
-
-def masked(job: Job, text: str) -> str:
-    """Mask a text with a job's secrets, if that takes no query, and by its own form."""
-    known = job if job.holds("payload_text") else Job(task="", backend="", payload_text="null")
-    return JobTexts(known).text(text)

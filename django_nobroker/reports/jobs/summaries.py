@@ -1,7 +1,7 @@
 """One-line summaries of jobs for lists: status, arguments, error message and progress.
 
-A large payload is fetched only if it is needed to mask an error message or a progress note, and
-only up to a budget for the whole list.
+A large payload is fetched only if it is needed to mask an error message, a progress note, a key or
+a subject, and only up to a budget for the whole list.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from ...clock import Now, monotonic
 from ...fields import RawTextField
 from ...models import Job
 from ...models.membership import Among
-from ...output.texts import JobTexts
+from ...output.texts import JobTexts, shown_name
 from ...values import payloads
+from ...values.redaction import hide_generated
 from ..errors.last_error import LastError, attempt_failures, last_tracebacks
 from .states import Status, status_of
 from .steps import awaited_name
@@ -51,15 +52,16 @@ class Summary(NamedTuple):
 
 
 def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
-    """Yield the jobs of a queryset with the attributes `summary` and `now`."""
+    """Yield the jobs of a queryset with the attributes `summary`, `masked_names` and `now`."""
     rows = jobs.defer("payload_text", "last_error", "result").annotate(
         now=Now(), awaited=awaited_name()
     )
     budget = BUDGET
     for job in _with_small_texts(rows):
-        is_needed = job.small_payload is None and not with_secrets and _has_text(job)
-        if is_needed and job.payload_bytes <= budget:
+        is_needed = (not with_secrets and _has_text(job)) or _may_name_secret(job)
+        if job.small_payload is None and is_needed and job.payload_bytes <= budget:
             budget -= _fetch_payload(job)
+        job.masked_names = _masked_names(job)
         job.summary = _summary(job, with_secrets=with_secrets)
         yield job
 
@@ -178,6 +180,17 @@ def _masked_error(job: Any, texts: JobTexts) -> LastError:
 
 def _has_text(job: Any) -> bool:
     return bool(job.error_start or (job.progress_note and job.finished_at is None))
+
+
+def _may_name_secret(job: Any) -> bool:
+    names = f"{job.job_id} {job.subject}"
+    return not JobTexts(job).is_message and hide_generated(names) != names
+
+
+def _masked_names(job: Any) -> dict[str, str | None]:
+    """Return the key and the subject, which are masked for everyone, like the arguments."""
+    names = {"job_id": job.job_id, "subject": job.subject}
+    return {column: name and shown_name(job, name) for column, name in names.items()}
 
 
 def _summary(job: Any, *, with_secrets: bool) -> Summary:

@@ -173,6 +173,7 @@ def listed(jobs: JobQuerySet, limit: int) -> Iterator[dict[str, Any]]:
     """Yield the LISTED columns and the masked summary of the first `limit` jobs."""
     for job in summarized(jobs[:limit]):
         row = {name: getattr(job, name) for name in LISTED} | {"available_at": job.due_at}
+        row |= job.masked_names
         row["error_note"] = crash_note(job)
         yield {**row, "error": job.error_class.rpartition(".")[2], **job.summary._asdict()}
 

@@ -60,8 +60,8 @@ class Keys(Formatter):
 
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
-        secret_keys = conf.current().secret_keys
-        if secrets := masks.secrets_in({field_name: value}, secret_keys, for_naming=True):
+        secret_keys = conf.current().naming_keys
+        if secrets := masks.secrets_in({field_name: value}, secret_keys):
             if self._hashes_all or _has_listed_key({field_name: value}, secret_keys):
                 return _digest(value), used
             self._secrets += secrets
