@@ -35,13 +35,16 @@ class ResumableMixin:
         chunk_size: int = 500,
         *,
         name: str | None = None,
+        total: int | None = None,
     ) -> Loop[Row]:
         """Return a context manager that iterates over the rows this job has not processed yet.
 
         Each chunk commits together with the cursor. A queryset resumes by primary key, and `name`
         defaults to its model's label. Any other iterable resumes by position, and needs a `name`.
+        `total` is the number of rows, for the job's progress. The loop's `state` is a dictionary of
+        JSON values that commits with each chunk.
         """
-        return self._get_checkpoints().each(queryset, chunk_size, name)
+        return self._get_checkpoints().each(queryset, chunk_size, name, total)
 
     def step(
         self,

@@ -37,6 +37,7 @@ AT_ONCE = (
     "expires_at",
     "state",
     "leased_by",
+    "progress",
 )
 LATER = (
     "available_at",

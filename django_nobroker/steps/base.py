@@ -194,6 +194,9 @@ class BaseCheckpoints:
     def committed(self, *, is_early_exit: bool = False, has_more_rows: bool = False) -> None:
         """Called after each step and chunk. `is_early_exit`: by `break` or `return`."""
 
+    def loop_ended(self) -> None:
+        """Called after the last chunk of a loop that had rows."""
+
     def suspend(self, seconds: float, message: str | None = None) -> None:
         """Leave the handler, to run it again in this many seconds or when a message arrives."""
         raise self.error(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -16,6 +17,7 @@ from ..clock import Ahead, Now
 from ..exceptions import MessageTimeout
 from ..interrupts import interruptible
 from ..models import Step
+from ..output.logs import about
 from ..output.texts import remember_secrets
 from ..values import payloads
 from ..values.arguments import CENTURY, seconds_of, whole_number
@@ -24,24 +26,47 @@ from .loops import Loop
 from .positions import Positions
 from .remembered import RememberedCalls
 
+logger = logging.getLogger("django_nobroker")
+
 
 class Checkpoints(RememberedCalls):
     """Runs the steps of a leased job. A worker's subclass can also suspend the job."""
 
-    def each(self, rows: Any, chunk_size: int, name: str | None) -> Loop[Any]:
+    # Whether the job starts again after its first loop, so that a developer sees what that loses.
+    restarts_as_trial = False
+
+    def each(self, rows: Any, chunk_size: int, name: str | None, total: int | None) -> Loop[Any]:
         """See `Job.each`."""
         with self.validating():
             size = whole_number(chunk_size, "chunk_size", least=1)
+            if total is not None:
+                whole_number(total, "total", least=0, most=2**63 - 1)
             if isinstance(rows, QuerySet | Manager):
                 keyset = Keyset(rows, self.alias)
-                return Loop(self, keyset, size, keyset.label if name is None else name)
+                return Loop(self, keyset, size, keyset.label if name is None else name, total)
             positions = Positions(rows)
         if name is None:
             raise self.error(
                 f"each() takes a queryset, or a {type(rows).__name__} with a name: "
                 'job.each(items, name="rows").'
             )
-        return Loop(self, positions, size, name)
+        return Loop(self, positions, size, name, total)
+
+    def loop_ended(self) -> None:
+        # Only once, because each run passes all earlier loops again.
+        has_resumed = any(
+            step.kind == Step.Kind.EACH and step.rows_done for step in self.stored.values()
+        )
+        # A restart would also repeat a remembered call around the loop.
+        if self.restarts_as_trial and not has_resumed and not self.is_in_call:
+            logger.warning(
+                "%s starts again after its loop, as it may after any chunk. Local variables and "
+                "files are then lost, so keep totals in the loop's state. This trial happens only "
+                "in tests and with DEBUG.",
+                self.job,
+                extra=about(self.job),
+            )
+            self.suspend(0)
 
     def step(
         self,

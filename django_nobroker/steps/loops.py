@@ -16,6 +16,8 @@ from django.db import connections
 from .. import compat
 from ..clock import Now, monotonic
 from ..models import Step
+from ..output.texts import remember_secrets
+from . import state
 from .base import BaseCheckpoints
 from .keyset import Keyset
 from .positions import Positions
@@ -30,12 +32,23 @@ class Loop(Generic[Row]):
     """
 
     def __init__(
-        self, checkpoints: BaseCheckpoints, pages: Keyset | Positions, size: int, name: str
+        self,
+        checkpoints: BaseCheckpoints,
+        pages: Keyset | Positions,
+        size: int,
+        name: str,
+        total: int | None,
     ) -> None:
+        # JSON that commits with each chunk. What is set before the first row is its starting value.
+        self.state: dict[str, Any] = {}
         self._checkpoints = checkpoints
         self._pages = pages
         self._size = size
         self._name = name
+        self._total = total
+        # The step's value as it is committed, or else with the starting state.
+        self._saved: str | None = None
+        self._has_begun = False
         # The rows of the current chunk that the handler has not received yet.
         self._rows: deque[Row] = deque()
         self._transaction = ExitStack()
@@ -54,9 +67,13 @@ class Loop(Generic[Row]):
 
     def _enter(self) -> Self:
         self._step = step = self._checkpoints.begin(self._name, Step.Kind.EACH)
-        # Only once: counting a large table would delay every resumption.
-        if step._state.adding:
+        if self._total is not None and step.finished_at is None:
+            step.rows_total = self._total and max(self._total, step.rows_done)
+        elif step._state.adding:
+            # Only once: counting a large table would delay every resumption.
             step.rows_total = self._pages.count() or 0
+        self._saved = step.value
+        self._restore_state()
         self._is_entered = True
         self._expected_depth = self._depth()
         return self
@@ -66,6 +83,8 @@ class Loop(Generic[Row]):
         self._step.rows_done -= len(self._rows)
         self._rows.clear()
         caught, self._error = self._error, None
+        if self._has_begun and (error is not None or caught is not None):
+            self.state = state.restore(self.state, state.unpack(self._saved).state or {})
         if error is not None:
             self._transaction.__exit__(kind, error, traceback)
             if isinstance(self._pages, Positions):
@@ -129,6 +148,8 @@ class Loop(Generic[Row]):
         if self._error is not None:
             raise self._error
         try:
+            if not self._has_begun:
+                self._begin()
             while not self._rows and self._step.finished_at is None:
                 self._refuse_open_block()
                 if not self._in_chunk:
@@ -136,13 +157,34 @@ class Loop(Generic[Row]):
                 else:
                     self._commit(is_finished=self._is_last_chunk)
                     self._checkpoints.committed(has_more_rows=not self._is_last_chunk)
+                    if self._is_last_chunk and self._step.rows_done:
+                        self._checkpoints.loop_ended()
         except BaseException as error:
             self._error = error
             raise
         return bool(self._rows)
 
+    def _begin(self) -> None:
+        """Replace the starting state, which a resumed handler has just set again."""
+        self._has_begun = True
+        self._restore_state()
+        self._saved = self._packed(state.unpack(self._saved).cursor)
+
+    def _restore_state(self) -> None:
+        if (saved := state.unpack(self._saved).state) is not None:
+            remember_secrets(self._checkpoints.job, self._name, saved)
+            self.state = state.restore(self.state, saved)
+
+    def _packed(self, cursor: str | None) -> str | None:
+        # A state that was emptied must be stored too, or a resume would take the starting value.
+        if self.state == {} and state.unpack(self._saved).state is None:
+            return cursor
+        with self._checkpoints.validating():
+            return state.pack(cursor, self.state, self._name)
+
     def _load_chunk(self) -> None:
         step = self._step
+        step.value = state.unpack(self._saved).cursor
         self._began = monotonic()
         if not self._pages.reads_in_transaction:
             rows = self._read_page()
@@ -174,7 +216,9 @@ class Loop(Generic[Row]):
         if is_finished or 0 < step.rows_total < step.rows_done:
             step.rows_total = step.rows_done
         step.finished_at = Now() if is_finished else None
-        self._transaction.close()
+        with self._transaction:
+            step.value = self._packed(step.value)
+        self._saved = step.value
         self._expected_depth = self._depth()
 
     def _depth(self) -> int:

@@ -17,6 +17,8 @@ from ..steps import Checkpoints
 class ImmediateCheckpoints(Checkpoints):
     """For a job without a row: keeps its steps in memory, and skips sleeps."""
 
+    restarts_as_trial = True
+
     def __init__(self, job: Job, steps: dict[str, Step], *, is_atomic: bool) -> None:
         super().__init__(job, 0.0)
         self._steps = steps
@@ -40,5 +42,5 @@ class ImmediateCheckpoints(Checkpoints):
         return datetime.now(UTC)
 
     def suspend(self, seconds: float, message: str | None = None) -> None:
-        if message is not None:
+        if message is not None or not seconds:
             raise Suspend(seconds, message)

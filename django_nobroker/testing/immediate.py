@@ -274,6 +274,8 @@ class ImmediateBackend(NobrokerBackend):
                 args.insert(0, TaskContext(task_result=result, job=job))
             value = result.task.call(*args, **kwargs)
             text = calls.stored_result(typed.dump_result(result.task, value))
+        except Suspend as suspension:
+            return self._attempt(result) if suspension.message is None else suspension
         except BaseException as error:
             return error
         compat.update_result(result, return_value=calls.read_result(text))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -14,7 +16,8 @@ from django.db.models.functions import Least
 from .. import compat, sql
 from ..clock import Ahead, Now, TimeOr, monotonic
 from ..exceptions import LeaseInTransaction
-from ..models import COUNT_LIMIT, Job, State, fence_after
+from ..models import COUNT_LIMIT, Job, State, Step, fence_after
+from ..sql.optional_tables import savepoint_if_atomic
 from . import expiry, on_dead, settle
 from .gates.holding import ClaimResult, TaskFilter
 
@@ -31,10 +34,11 @@ LEASE = sql.Transition(
         "leased_at": Now(),
         "lease_expires_at": Ahead(given("seconds")),
         "started_at": TimeOr("started_at", Now()),
-        "progress": None,
-        "progress_note": "",
     },
     {"worker": "text", "seconds": "float"},
+)
+CLEAR_PROGRESS = sql.Transition(
+    "clear progress", lambda given: {"progress": None, "progress_note": ""}, skip_locked=True
 )
 
 
@@ -110,7 +114,24 @@ def _lease(alias: str, claim: sql.ClaimQuery) -> list[Job]:
             on_dead.record(alias, jobs, claim.policy)
     for job in jobs:
         job.held_fence = job.fence
+    if reported := [job for job in jobs if job.progress is not None]:
+        # The leases are committed, and must reach the caller.
+        with suppress(Error), savepoint_if_atomic(alias):
+            _clear_progress(alias, reported)
     return jobs
+
+
+def _clear_progress(alias: str, jobs: list[Job]) -> None:
+    """Forget the progress of the jobs that start from the beginning, and not from a checkpoint."""
+    steps = Step.objects.using(alias).filter(job__in=[job.id for job in jobs])
+    resuming: set[Any] = set(
+        steps.exclude(finished_at=None, rows_done=0).values_list("job", flat=True)
+    )
+    if afresh := [job for job in jobs if job.id not in resuming]:
+        rows = [(job.id, job.fence) for job in afresh]
+        sql.dialect(connections[alias]).move(connections[alias], CLEAR_PROGRESS, rows)
+    for job in afresh:
+        job.progress = None
 
 
 def refuse_transaction(connection: BaseDatabaseWrapper) -> None:
