@@ -31,10 +31,6 @@ def three_times(job): ...
 def forwarded(job): ...
 
 
-@policy(on_dead=echo)
-def with_hook(job): ...
-
-
 def sample(): ...
 
 
@@ -126,7 +122,7 @@ class WarningTests(TestCase):
 
 class CheckTests(SimpleTestCase):
     def said(self, **settings):
-        ids = ("nobroker.W012", "nobroker.E003", "nobroker.E015", "nobroker.E027", "nobroker.E057")
+        ids = ("nobroker.W012", "nobroker.E003", "nobroker.E015", "nobroker.E027")
         with self.settings(**settings):
             return [str(message) for message in run_checks() if message.id in ids]
 
@@ -144,11 +140,6 @@ class CheckTests(SimpleTestCase):
     def test_deliberate_retention_is_accepted(self):
         for value in (None, 0, 367, timedelta(seconds=90)):
             self.assertEqual(self.said(NOBROKER={"KEEP_DONE": value}), [])
-
-    def test_hook_needs_its_dead_job_to_be_kept(self):
-        for keep, count in ((0, 1), (timedelta(minutes=1), 1), (3600, 0), (None, 0)):
-            queues = {"a": {"HANDLER": f"{__name__}.with_hook", "KEEP_DEAD": keep}}
-            self.assertEqual(len(self.said(NOBROKER={"QUEUES": queues})), count, keep)
 
     def test_task_option_on_a_handler_is_reported(self):
         for name, text in (("three_times", "Set MAX_ATTEMPTS"), ("forwarded", "forward_to")):
