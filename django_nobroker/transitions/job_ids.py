@@ -59,7 +59,7 @@ def insert(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str, *, is_o
     if connection.in_atomic_block:
         unseen = {"id": None, "queue": queue, "job_id": key, "created": False}
         return instance(connection.alias, unseen)
-    raise QueueError(f"The key {key!r} in queue {queue} is being reused concurrently. Try again.")
+    raise QueueError(f"The job_id is being reused concurrently in queue {queue}. Try again.")
 
 
 def _attempt(connection: BaseDatabaseWrapper, write: Callable[[], Job | None]) -> Job | None:
@@ -74,7 +74,7 @@ def _attempt(connection: BaseDatabaseWrapper, write: Callable[[], Job | None]) -
 
 def _check_owner(found: Job, columns: Mapping[str, Any]) -> None:
     """Raise KeyTaken if the job with the key is another tenant's or another task's."""
-    taken = f"The key {found.job_id!r} in queue {found.queue} is already used by"
+    taken = f"The key {found.shown_key!r} in queue {found.queue} is already used by"
     with suppress(SerializationError):
         tenants = Placeholders(columns).tenant, found.metadata.get("tenant")
         if len({str(tenant) for tenant in tenants if tenant not in (None, "")}) > 1:
