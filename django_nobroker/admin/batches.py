@@ -14,6 +14,7 @@ from django.db import connections, transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import URLPattern, path
+from django.utils.text import format_lazy
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
@@ -32,6 +33,9 @@ from .subjects import subject_url
 PAGE_SIZE = 25
 # The job list's filter for each state of a member.
 FILTERS = {"leased": "running", "skipped": "cancelled"}
+
+
+CLEAN_UPS_RUN = _("Jobs that only wait for it to end, such as a clean-up, will run.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +96,8 @@ ACTIONS = (
         CANCEL,
         Batch.cancel,
         _("Cancel"),
-        _("Cancel this batch and all jobs that wait for it?"),
-        CANCEL.explanation,
+        _("Cancel this batch and the jobs that need it to succeed?"),
+        format_lazy("{} {}", CANCEL.explanation, CLEAN_UPS_RUN),
         for_members=CANCEL.states,
         for_dependants=CANCEL.states,
     ),
@@ -102,8 +106,8 @@ ACTIONS = (
         TERMINATE,
         lambda batch: batch.cancel(terminate=True),
         TERMINATE.label,
-        _("Cancel this batch and all jobs that wait for it, and stop those that are running?"),
-        TERMINATE.explanation,
+        _("Cancel this batch and the jobs that need it, and stop those that are running?"),
+        format_lazy("{} {}", TERMINATE.explanation, CLEAN_UPS_RUN),
         for_members=(State.LEASED,),
         for_dependants=(State.LEASED,),
         is_in_list=False,

@@ -128,7 +128,7 @@ def _in_deadline() -> Any:
 # Without a job, a ticket is a reserved slot if it is holding, and otherwise a timer or a marker.
 LEGAL_TICKETS = {
     "after": ("idle waiting passed", "idle", ""),
-    "after_ended": ("idle waiting passed", "idle", ""),
+    "after_ended": ("idle waiting passed", "idle holding", ""),
     "unique": ("idle waiting holding", "idle holding", "started finished debounce"),
     "ordered": ("idle waiting holding dead", "idle holding", ""),
     "limit": ("idle waiting holding", "idle holding", "overtaken"),

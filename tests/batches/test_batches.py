@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from django.template import Context, Template
 from django.test import TestCase, override_settings
 
-from django_nobroker import Batch, BatchNotFound, Job, Limit, QueueError, transitions
+from django_nobroker import Batch, BatchNotFound, Job, LeaseLost, Limit, QueueError, transitions
 from django_nobroker.clock import Shifted
 from django_nobroker.models import BatchProgress, BatchRecord, Step
 from django_nobroker.transitions import termination
@@ -130,7 +130,7 @@ class ProgressTests(WorkflowMixin, TestCase):
 
 
 class CancelTests(WorkflowMixin, TestCase):
-    def test_cancels_members_and_all_dependants(self):
+    def test_cancels_members_and_dependants_but_no_cleanup(self):
         batch = self.workflow("abc", limit=Limit(1))
         followers = [
             self.queue.enqueue("mail", after=self.report),
@@ -138,10 +138,14 @@ class CancelTests(WorkflowMixin, TestCase):
             self.queue.enqueue("after c", after_ended=self.members[2]),
         ]
         self.finish("a")
-        self.lease("b")
+        [running] = self.lease("b")
         other = self.queue.enqueue("other")
-        self.assertEqual(batch.cancel(), 6)
-        self.assert_states([self.report, *followers, other], *["cancelled"] * 4, "ready")
+        self.assertEqual(batch.cancel(), 4)
+        states = "cancelled", "cancelled", "blocked", "ready", "ready"
+        self.assert_states([self.report, *followers, other], *states)
+        with self.assertRaises(LeaseLost):
+            self.queue.ack(running)
+        self.finish("cleanup", "after c", "other")
         self.assertEqual(batch.progress(), BatchProgress(total=3, done=1, cancelled=2))
         self.assertEqual(batch.cancel(), 0)
 
@@ -219,11 +223,11 @@ class RetryTests(WorkflowMixin, TestCase):
         batch = self.workflow()
         self.queue.enqueue("cleanup", after_ended=batch)
         batch.cancel()
-        admit()
+        self.finish("cleanup")
         self.assertEqual(batch.retry(), 0)
-        self.assertEqual(batch.retry(cancelled=True), 4)
+        self.assertEqual(batch.retry(cancelled=True), 3)
         self.finish("a", "b")
-        self.finish("report", "cleanup")
+        self.finish("report")
 
     def test_revives_a_job_whose_parents_are_at_different_depths(self):
         batch = self.workflow("a")

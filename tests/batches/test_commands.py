@@ -49,7 +49,7 @@ class CommandTests(WorkflowMixin, TestCase):
             self.run_verb("cancel", "--batch", batch.id)
         one = self.run_verb("cancel", self.members[0].id, "--batch", batch.id, "--yes")
         self.assertEqual(one, "1 job cancelled.")
-        self.assertEqual(self.run_verb("cancel", "--batch", batch.id, "--yes"), "3 jobs cancelled.")
+        self.assertEqual(self.run_verb("cancel", "--batch", batch.id, "--yes"), "2 jobs cancelled.")
         self.assertEqual(self.run_verb("retry", self.report.id, "--yes"), "0 jobs retried.")
         self.assertIn("Retry or skip", self.errors.getvalue())
 

@@ -27,7 +27,7 @@ class Command(Verb):
     help = (
         "Cancels waiting or running jobs by ID, key or filter. Without --terminate, a running "
         "synchronous job finishes, but its result is discarded. With --batch alone, the jobs that "
-        "wait for the batch are cancelled too. After a cancellation by filters, it prints the "
+        "are after the batch are cancelled too. After a cancellation by filters, it prints the "
         "command that undoes it."
     )
 
@@ -51,7 +51,10 @@ class Command(Verb):
     def _cancel(self, alias: str, options: dict[str, Any], cancellation: Cancellation) -> None:
         terminate = options["terminate"]
         if batch := whole_batch(alias, options):
-            question = "Cancel the batch {} and all jobs that join it or wait for it?"
+            question = (
+                "Cancel the batch {} and all jobs that join it or need it to succeed? Jobs that "
+                "wait with after_ended will run."
+            )
             change = partial(cancellation.timed, Batch.cancel, terminate=terminate)
             change_batch(self, batch, change, question, "cancelled")
             return

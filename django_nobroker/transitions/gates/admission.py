@@ -23,7 +23,7 @@ from ...values.arguments import EARLIEST
 from .. import messages
 from . import markers, reservations
 from .changes import Changes, Entry
-from .dependencies import open_dependencies
+from .dependencies import open_dependencies, wake_dependants
 from .idle_keys import Idleness
 from .merging import open_unique
 from .slot_pass import SlotPass
@@ -154,6 +154,7 @@ class AdmissionRound:
             if timer.pk not in reserved:
                 changes.touch(timer, vacated=True)
                 changes.delete(timer)
+        wake_dependants(changes, timers)
         self.tracker.load(jobs)
         for pk in ids:
             for ticket in self.tracker.entries[pk].tickets:

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING
 from django.db.models import OuterRef, Subquery
 from django.db.models.functions import Length
 
+from ... import conf
 from ...exceptions import DependencyCancelled
-from ...models import Job, State, Ticket
+from ...models import FENCE_LIMIT, Job, State, Ticket
 from ...sql import Line
-from . import joining
+from ...values.chunks import chunked
+from . import joining, reservations
 from .changes import RETRY_AFTER, Changes, Entry
 
 if TYPE_CHECKING:
@@ -28,6 +30,8 @@ DEAD, CANCELLED = Ticket.State.DEAD, Ticket.State.CANCELLED
 KEEP_MEMBERS = timedelta(days=1)
 # A longer result is stored on only one of its job's tickets.
 SMALL = 1000
+# Gates per query.
+CHUNK = 500
 
 
 # Cached, because a round updates the tickets that get the same expression in one statement.
@@ -59,12 +63,21 @@ class Members:
                 self.changes.update(ticket, job=entry.merged_into, check_at=self.changes.now)
             else:
                 if entry.state != State.DONE and not entry.gated and not entry.is_blocked:
+                    self._reserve_if_revoked(entry)
                     self.changes.mark_gated(entry)
                 self.changes.update(ticket, check_at=None)
                 if (ticket.state, entry.state) != (Ticket.State.SKIPPED, State.CANCELLED):
                     self.changes.set_state(ticket, entry.member_state)
         if done := [ticket for ticket in unfinished if ticket.state == DONE]:
             self._copy_result(entry, events, done, is_stored=len(unfinished) < len(tickets))
+
+    def _reserve_if_revoked(self, entry: Entry) -> None:
+        """Make the reservation that the cancellation of a running job without gates doesn't."""
+        if entry.state == State.CANCELLED and entry.leased_at and entry.finished_at:
+            timeout = conf.current().options(entry.queue).visibility_timeout
+            until = max(entry.finished_at + timedelta(seconds=timeout), self.changes.now)
+            fence = (entry.fence - 1) % FENCE_LIMIT
+            self.changes.create(reservations.for_dependants(entry.id, fence, until))
 
     def _copy_result(
         self, entry: Entry, events: list[Ticket], tickets: list[Ticket], *, is_stored: bool
@@ -126,9 +139,8 @@ def open_dependencies(tracker: Tracker, gates: list[Ticket], share: int) -> None
             changes.touch_at(ticket, changes.now + RETRY_AFTER)
     # The ticket of a cancelled or dead member is stale if its job has been requeued since.
     tracker.load(pk for members in decided.values() for pk in members.values())
-    found = tracker.waiters(
-        [one._replace(length=share) for one in decided if one.gate not in joined]
-    )
+    lines = [one._replace(length=share) for one in decided if one.gate not in joined]
+    found = tracker.waiters(_without_running_parents(changes, lines))
     for line, members in _decide(changes, found).items():
         if not all(_has_ended(tracker, pk, state) for state, pk in members.items()):
             changes.touch(found[line][0][1])
@@ -144,6 +156,38 @@ def open_dependencies(tracker: Tracker, gates: list[Ticket], share: int) -> None
                 tracker.let_pass(entry, ticket)
         if len(found[line]) == line.length:
             changes.touch(ticket)
+
+
+def wake_dependants(changes: Changes, timers: Collection[Ticket]) -> None:
+    """Have this round look at the gates that these ended reservations have kept closed."""
+    names = [timer.held_for for timer in timers if timer.gate == reservations.RUNNING]
+    for gate in _gates_behind(changes, reservations.jobs_of(names)):
+        changes.touch(Ticket(gate=gate, kind=Kind.AFTER_ENDED), vacated=True)
+
+
+def _without_running_parents(changes: Changes, lines: list[Line]) -> list[Line]:
+    """Leave out the `after_ended` lines behind a cancelled job whose function is still running."""
+    if not any(line.kind == Kind.AFTER_ENDED for line in lines):
+        return lines
+    changes.flush()
+    held = changes.tickets.filter(gate=reservations.RUNNING, state=Ticket.State.HOLDING)
+    closed = _gates_behind(changes, reservations.jobs_of(held.values_list("held_for", flat=True)))
+    return [line for line in lines if line.kind == Kind.AFTER or line.gate not in closed]
+
+
+def _gates_behind(changes: Changes, jobs: Collection[int]) -> set[str]:
+    """Return the gates that wait for these jobs, or for the jobs that were cancelled after them."""
+    members = changes.tickets.filter(kind=Kind.MEMBER).values_list("gate", flat=True).distinct()
+    todo = set(members.filter(job__in=jobs)) if jobs else set()
+    seen = set(todo)
+    while todo:
+        found: set[str] = set()
+        for gates in chunked(sorted(todo), CHUNK):
+            waiting = changes.tickets.filter(gate__in=gates, state__in=[IDLE, WAITING])
+            found.update(members.filter(job__in=waiting.values("job")))
+        todo = found - seen
+        seen |= found
+    return seen
 
 
 def _has_ended(tracker: Tracker, member: int, state: str) -> bool:

@@ -1,7 +1,7 @@
 """Keeps the keys of a job that is cancelled or deleted while it runs, until its function returns.
 
 The lease ends at once, so tickets without a job take the place of its own. Like the lease, they
-expire unless the worker renews them.
+expire unless the worker renews them. One more such ticket holds back the `after_ended` jobs.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ KINDS = (Ticket.Kind.UNIQUE, Ticket.Kind.ORDERED, Ticket.Kind.LIMIT)
 # A reservation ends this long after a round has found it overdue, so that its worker can reconnect
 # after an outage.
 GRACE = timedelta(seconds=15)
+# The gate of one reservation for each of these jobs, whether or not anything waits for it yet.
+RUNNING = "after_ended:running"
 
 
 def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
@@ -31,7 +33,7 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
         return
     connection = connections[alias]
     tickets = sql.read_tickets(sql.dialect(connection), connection, leases, kinds=KINDS)
-    Ticket.objects.using(alias).bulk_create(
+    keys = [
         Ticket(
             gate=ticket.gate,
             kind=ticket.kind,
@@ -43,7 +45,25 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
         )
         for ticket in tickets
         if ticket.is_slot or ticket.kind != Ticket.Kind.LIMIT
+    ]
+    ends = [for_dependants(pk, *lease) for pk, lease in leases.items()]
+    Ticket.objects.using(alias).bulk_create(keys + ends)
+
+
+def for_dependants(job: int, fence: int, until: datetime) -> Ticket:
+    """Return the reservation that says that the function of a revoked lease may be running."""
+    return Ticket(
+        gate=RUNNING,
+        kind=Ticket.Kind.AFTER_ENDED,
+        state=Ticket.State.HOLDING,
+        check_at=min(until, BLOCKED_TIME),
+        held_for=_name(job, fence),
     )
+
+
+def jobs_of(names: Iterable[str | None]) -> set[int]:
+    """Return the jobs in the `held_for` of some reservations."""
+    return {int(name.partition(":")[0]) for name in names if name}
 
 
 def count_start(alias: str, jobs: Iterable[Job]) -> None:
@@ -94,7 +114,9 @@ def expire(alias: str, due: Iterable[Ticket], now: datetime) -> set[int]:
     ids = {
         ticket.pk
         for ticket in due
-        if ticket.kind in KINDS and ticket.state == Ticket.State.HOLDING and ticket.held_for
+        if (ticket.kind in KINDS or ticket.gate == RUNNING)
+        and ticket.state == Ticket.State.HOLDING
+        and ticket.held_for
     }
     if ids:
         # They were read without a lock, so their workers may have renewed them since.
@@ -112,7 +134,7 @@ def end(alias: str, jobs: Iterable[Job]) -> None:
 
 
 def _update(alias: str, jobs: Iterable[Job], **values: Any) -> int:
-    if not (names := [_name(job.id, job.lease_fence) for job in jobs if job.gated]):
+    if not (names := [_name(job.id, job.lease_fence) for job in jobs]):
         return 0
     held = Ticket.objects.using(alias).filter(state=Ticket.State.HOLDING)
     # By id: on MySQL, the UPDATE would lock every row that it reads.

@@ -83,7 +83,8 @@ def cancel_group(history, group):
         return
     if group in ledger.batches:
         parents = ledger.batches[group].members
-        jobs = jobs + [job for job in ledger.behind(parents) if job.state in UNFINISHED]
+        behind = ledger.behind(parents, with_cleanups=False)
+        jobs = jobs + [job for job in behind if job.state in UNFINISHED]
     stderr = StringIO()
     nobroker("cancel", filter_option(ledger, group), "--yes", stderr=stderr)
     command = shlex.split(stderr.getvalue().partition(" nobroker ")[2])
