@@ -8,7 +8,7 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .codes import is_about_statement, mysql_code
-from .session_values import asked
+from .session_values import session_value
 
 # Sessions that a worker uses in addition to its handlers'. They bypass Django's pool.
 OWN = 5
@@ -66,7 +66,7 @@ def has_pooler(connection: BaseDatabaseWrapper) -> bool:
     if connection.vendor != "postgresql":
         return False
     # A pooler gives its clients synthetic process IDs for cancelling statements.
-    server = asked(connection, "SELECT pg_backend_pid()")
+    server = session_value(connection, "SELECT pg_backend_pid()")
     return bool(server != connection.connection.info.backend_pid)
 
 

@@ -3,11 +3,11 @@
 import logging
 from unittest import mock, skipUnless
 
-from django.db import connection, connections
+from django.db import OperationalError, connection, connections
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue
-from django_nobroker.celery.connections import checked_at_first_use
+from django_nobroker.celery.connections import checked_at_first_use, retrying
 from tests.support.sessions import end_own_session
 from tests.support.statements import ask, execute
 from tests.support.work import Quiet, fresh, work
@@ -49,8 +49,22 @@ class PoolTests(Quiet, TransactionTestCase):
     def test_task_keeps_its_tenant(self):
         self.assertEqual(self.run_task(tenant), "acme")
 
-    def test_lost_session_is_replaced_at_the_first_query(self):
-        self.assertEqual(self.run_task(lambda: ask("SELECT 1"), is_session_lost=True), 1)
+    def check_refused(self):
+        with self.assertRaisesMessage(OperationalError, "lost its session"):
+            tenant()
+
+    def test_first_query_does_not_run_without_the_tenant_of_a_lost_session(self):
+        self.run_task(self.check_refused, is_session_lost=True)
+
+    def test_publishing_reconnects_but_the_task_does_not_go_on_without_its_tenant(self):
+        def task():
+            tenant()
+            end_own_session(connection)
+            sent = retrying(lambda: ask("SELECT 1"))
+            self.check_refused()
+            return sent
+
+        self.assertEqual(self.run_task(task), 1)
 
     def test_lost_session_is_replaced_after_a_task_without_queries(self):
         self.assertEqual(self.run_task(lambda: "sent", is_session_lost=True), "sent")

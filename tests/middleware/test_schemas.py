@@ -40,7 +40,7 @@ class TenantTests(Quiet, TransactionTestCase):
             self.addCleanup(execute, f"DROP SCHEMA {tenant} CASCADE")
             execute(f"CREATE TABLE {tenant}.note (word text)")
 
-    def test_tenant_set_by_callproc_is_not_reset(self):
+    def test_tenant_set_by_callproc_is_reset(self):
         seen = []
 
         def handler(job):
@@ -50,7 +50,7 @@ class TenantTests(Quiet, TransactionTestCase):
 
         queue.enqueue_many(range(2))
         self.assertEqual(work(handler).succeeded, 2)
-        self.assertEqual(seen[1], ("acme",))
+        self.assertEqual(seen[1], (None,))
 
     def test_search_path_does_not_leak_into_the_next_job(self):
         paths = []

@@ -206,7 +206,7 @@ class PoolerTests(TransactionTestCase):
     @skipUnless(connection.vendor == "postgresql", "for PostgreSQL")
     def test_system_check_reports_the_connections_needed_behind_a_pooler(self):
         """A pooler's number for the session is not the server's."""
-        with mock.patch.object(poolers, "asked", return_value=-1):
+        with mock.patch.object(poolers, "session_value", return_value=-1):
             [note] = unsilenced()
         self.assertEqual(note.id, "nobroker.I002")
         self.assertIn("14 with --concurrency 4", note.msg)

@@ -1,6 +1,6 @@
-"""The connection that a process keeps for its next job while the database has none free.
+"""A session that is kept for a later job, apart from any thread's connection.
 
-If it were closed, a site with persistent connections could take its place for good.
+If it were closed while the database has none free, the site could take its place for good.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from typing import Any
 
 from django.db import connections
 
+from ... import sql
+from ...clock import monotonic
 from .query_timeout import ping
 
 
@@ -18,14 +20,16 @@ class KeptConnection:
     """Takes the session of a Django connection, which was opened with `params`, for any thread."""
 
     def __init__(self, connection: Any, params: Mapping[str, Any]) -> None:
-        self._params = params
+        self.params = params
+        self.session = sql.session_of(connection)
+        self.since = monotonic()
         self.holder: Any = connections.create_connection(connection.alias)
         self.holder.inc_thread_sharing()
         self.holder.connection, connection.connection = connection.connection, None
 
     def fits(self, params: Mapping[str, Any]) -> bool:
         """Return whether the session is alive, and the one that these parameters would open."""
-        return params == self._params and ping(self.holder)
+        return params == self.params and ping(self.holder)
 
     def detach(self) -> Any:
         """Return the driver's connection, which then belongs to the caller."""

@@ -4,5 +4,5 @@
   `managed` is one of them, and `attempt` is what it knows of the running job.
 - `waiting` waits for a free connection, `idle_closer` closes unused ones, and `refusing` fails the
   queries of a job that has lost its tenant.
-- `cursors` and `caches` track what a job leaves open.
+- `origins` notices the project's own SQL, and `cursors` and `caches` what a job leaves open.
 """

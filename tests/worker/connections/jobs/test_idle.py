@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-from django.db import connections
+from django.contrib.auth.models import Group
 from django.test import TransactionTestCase, tag
 
 from django_nobroker.worker.connections import registry
@@ -28,7 +28,7 @@ class IdleCloserTests(TransactionTestCase):
         def job():
             with (thread := managed_thread.ThreadConnections(runs_jobs=runs_jobs)):
                 for alias in aliases:
-                    connections[alias].ensure_connection()
+                    Group.objects.using(alias).count()
             return thread
 
         self.now += 1

@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, connections
 from django.test import TestCase
 from django.test.utils import CaptureQueriesContext
 
@@ -26,7 +26,9 @@ METHODS = (
 
 class RefusingTests(TestCase):
     def check_each_method_is_refused(self):
-        refusing.refuse_queries(connection, mock.Mock(side_effect=OperationalError("lost")))
+        refuse = mock.Mock(side_effect=OperationalError("lost"))
+        refusal = refusing.Refusal(connections["default"], refuse)
+        refusal.apply()
         try:
             for open_cursor in (connection.cursor, connection.chunked_cursor):
                 for name in METHODS:
@@ -37,7 +39,7 @@ class RefusingTests(TestCase):
                     ):
                         getattr(cursor, name)("SELECT 1")
         finally:
-            refusing.allow_queries(connection)
+            refusal.lift()
         self.assertEqual(ask("SELECT 1"), 1)
 
     def test_each_way_of_sending_is_refused(self):

@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+from django.contrib.auth.models import Group
 from django.db import DatabaseError, connections, transaction
 from django.test import TransactionTestCase
 
@@ -20,7 +21,7 @@ class ReuseTests(TransactionTestCase):
     def setUp(self):
         self.enterContext(separate_connections())
         self.thread = ThreadConnections()
-        execute("SELECT 1")
+        Group.objects.count()
         [self.managed] = self.thread.opened()
 
     def assert_kept(self, reason, *, is_clean=False, is_needed=False):
@@ -34,6 +35,7 @@ class ReuseTests(TransactionTestCase):
 
     def test_plain_queries_leave_it_reusable(self):
         self.assertIsNone(self.managed.why_not_reusable())
+        self.assertFalse(self.managed.needs_reset)
         self.assertFalse(self.managed.may_hold_job_state)
 
     def test_changed_session(self):
@@ -45,6 +47,20 @@ class ReuseTests(TransactionTestCase):
         self.assert_kept("the session was changed")
         self.send("/* trace */ SET ROLE acme")
         self.assertTrue(self.managed.may_hold_job_state)
+
+    def test_choosing_another_database_is_a_change(self):
+        self.send("USE acme")
+        self.assert_kept("the session was changed", is_needed=True)
+
+    def test_job_does_not_depend_on_own_sql_that_only_reads(self):
+        execute("SELECT count(*) FROM auth_group")
+        self.assert_kept("SQL of its own", is_clean=True)
+        self.assertTrue(self.managed.needs_reset)
+
+    def test_job_depends_on_a_call_of_a_function(self):
+        execute("SELECT 1")
+        self.send("SELECT set_tenant(%s)")
+        self.assert_kept("SQL of its own", is_clean=True, is_needed=True)
 
     def test_search_path(self):
         self.managed.search_path = "public"

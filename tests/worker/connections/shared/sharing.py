@@ -20,7 +20,8 @@ from django_nobroker.worker.connections.shared import borrowing
 from tests.support import DEADLINE
 from tests.support.roles import forget_shortages
 from tests.support.shortage import HOUR
-from tests.support.statements import ask, execute
+from tests.support.statements import execute
+from tests.support.tenants import read as ask
 from tests.support.work import Background, Quiet, eventually, fresh, worker
 
 IS_POSTGRESQL = connection.vendor == "postgresql"

@@ -17,15 +17,19 @@ from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
 
 from django_nobroker import Job, Queue, Worker, policy
+from django_nobroker.sql.preparing import fetch
 from django_nobroker.worker.claiming import claimer
 from django_nobroker.worker.connections import registry
+from django_nobroker.worker.connections.jobs import managed
 from django_nobroker.worker.connections.shared import borrowing, sharing
 from django_nobroker.worker.connections.shortage import shortage_of
 from django_nobroker.worker.jobs.claimed_jobs import ClaimedJobs
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
 from tests.support.shortage import HOUR
-from tests.support.statements import ask, execute
+from tests.support.statements import execute
+from tests.support.tenants import create_tenant_function, current_tenant, select_tenant
+from tests.support.tenants import read as ask
 from tests.support.work import eventually, states, work
 
 from .sharing import (
@@ -118,9 +122,7 @@ class LimitTests(SharingTestCase):
 
     def test_each_database_has_its_own_limit(self):
         def on_other():
-            with connections["other"].cursor() as cursor:
-                cursor.execute(SESSION)
-                self.seen.append(cursor.fetchone()[0])
+            self.seen.append(fetch(connections["other"], SESSION, None)[0][0])
 
         async def other(job):
             await sync_to_async(on_other)()
@@ -255,9 +257,29 @@ class KeepingTests(SharingTestCase):
         self.set_path = set_path
         self.assertNotEqual(*self.check_kept("set_path", "the session was changed"))
 
-    def test_dropped_cursor_keeps_nothing(self):
+    @needs_server
+    def test_own_sql_keeps_its_connection_which_is_then_reset(self):
+        async def select(job):
+            await sync_to_async(select_tenant)("acme")
+            await self.look_twice(job)
+            self.assertEqual(await sync_to_async(current_tenant)(), "acme")
+
+        async def look(job):
+            self.assertIsNone(await sync_to_async(current_tenant)())
+            self.seen.append(await aask(SESSION))
+
+        create_tenant_function(self)
+        self.select = select
+        self.assertEqual(*self.check_kept("select", "it has sent SQL of its own"))
+        with self.working(concurrency=1):
+            self.check = look
+            self.assert_succeed(*self.queue.enqueue_many(["select", "check"]))
+        self.assertEqual(len(set(self.seen[-3:])), 1)
+
+    def test_own_sql_and_its_dropped_cursor_keep_nothing_after_close(self):
         async def sloppy(job):
             await sync_to_async(lambda: connection.cursor().execute(SESSION) and None)()
+            await sync_to_async(connections.close_all)()
             await self.pause()
 
         self.sloppy = sloppy
@@ -313,7 +335,7 @@ class KeepingTests(SharingTestCase):
             self.assert_succeed(*self.queue.enqueue_many(range(3)))
         self.assertEqual(self.seen, [None] * 3)
 
-    def test_middleware_keeps_the_session_only_if_it_changes_it(self):
+    def test_middleware_keeps_the_session_only_if_it_sends_its_own_sql(self):
         async def read_tenant(job):
             self.seen.append(await aask(TENANT) or None)
 
@@ -332,7 +354,10 @@ class KeepingTests(SharingTestCase):
 class QueryingMiddleware:
     @contextmanager
     def run(self, job):
-        execute(SET_TENANT if job.payload == "set_tenant_first" else SESSION)
+        if job.payload == "set_tenant_first":
+            execute(SET_TENANT)
+        else:
+            Group.objects.count()
         yield
 
 
@@ -345,6 +370,7 @@ class ReceiverTests(SharingTestCase):
         connection_created.connect(receiver, weak=False)
         self.addCleanup(connection_created.disconnect, receiver)
 
+    @needs_server  # Without a reset, the second query gets a new session.
     def test_each_borrower_sends_connection_created(self):
         self.receive(lambda: self.seen.append("created"))
         self.resume.set()
@@ -373,6 +399,20 @@ class ReceiverTests(SharingTestCase):
 
         async def read_tenant(job):
             self.seen.append(await aask(TENANT) or None)
+
+        with self.working(read_tenant):
+            for _ in range(2):
+                self.assert_succeed(self.queue.enqueue(0))
+        self.assertEqual(self.seen, ["acme", None])
+
+    @needs_server
+    def test_tenant_that_a_receiver_selects_unnoticed_reaches_no_other_job(self):
+        tenants = ["acme"]
+        create_tenant_function(self)
+        self.receive(lambda: tenants and select_tenant(tenants.pop()))
+
+        async def read_tenant(job):
+            self.seen.append(await sync_to_async(current_tenant)())
 
         with self.working(read_tenant):
             for _ in range(2):
@@ -543,7 +583,7 @@ class IdleTests(SharingTestCase):
             eventually(lambda: not is_open(session))
             # As if the server had vanished without a word.
             with (
-                mock.patch.object(borrowing, "PING_AFTER", 0.0),
+                mock.patch.object(managed, "PING_AFTER", 0.0),
                 mock.patch.object(borrowing.sql, "has_pending_input", return_value=False),
             ):
                 self.assert_succeed(self.queue.enqueue("look"))

@@ -1,0 +1,48 @@
+"""Tells the project's own use of a connection from that of Django and this package.
+
+It goes by who calls, because the text of a statement doesn't show what its functions do.
+"""
+
+from __future__ import annotations
+
+from types import FrameType
+
+from django.db.backends.signals import connection_created
+
+from .... import compat
+
+# These modules of Django send SQL that the project has written: for raw() and for RunSQL.
+PASSING_ON = ("django.db.models.sql.query", "django.db.backends.base.schema")
+# The methods that lead to ensure_connection(). Backends and tracers wrap them under these names.
+CURSOR_METHODS = frozenset({"cursor", "_cursor", "chunked_cursor", "ensure_connection"})
+
+
+def is_called_by_project(frame: FrameType) -> bool:
+    """Return whether the project asks for a cursor or the driver, given the frame that connects."""
+    while frame.f_back is not None and _only_forwards(frame):
+        frame = frame.f_back
+    return _is_project(frame.f_globals.get("__name__"))
+
+
+def has_project_receivers(connection: object) -> bool:
+    """Return whether the project receives `connection_created` for a connection."""
+    receivers = compat.live_receivers(connection_created, type(connection))
+    return any(_is_project(getattr(receiver, "__module__", None)) for receiver in receivers)
+
+
+def has_project_login(connection: object) -> bool:
+    """Return whether the backend opens sessions in its own way, which a reset can't repeat."""
+    return _is_project(type(connection).get_new_connection.__module__)  # type: ignore[attr-defined]
+
+
+def _only_forwards(frame: FrameType) -> bool:
+    if frame.f_code.co_name in CURSOR_METHODS:
+        return True
+    return frame.f_globals.get("__name__") == "django.utils.asyncio"
+
+
+def _is_project(module: str | None) -> bool:
+    """Return whether a module is the project's. Its other libraries count too."""
+    if module is None or module in PASSING_ON:
+        return True
+    return not module.startswith(("django.", "django_nobroker."))
