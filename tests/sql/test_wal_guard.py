@@ -1,0 +1,82 @@
+"""A job that copies an SQLite file must not let another process delete the WAL."""
+
+import gc
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from unittest import skipUnless
+
+from django.db.backends.signals import connection_created
+from django.db.utils import ConnectionHandler
+from django.test import TransactionTestCase, tag
+
+from django_nobroker.sql import wal_guard
+from tests.support.work import Quiet, work
+
+REQUEST = """
+import sqlite3, sys
+database = sqlite3.connect(sys.argv[1])
+database.execute("SELECT * FROM t").fetchall()
+database.close()
+"""
+
+
+@tag("any-database")
+@skipUnless(sys.platform == "linux", "needs Linux")
+class WalGuardTests(Quiet, TransactionTestCase):
+    def setUp(self):
+        super().setUp()
+        connection_created.disconnect(wal_guard._guard)
+        work(print)
+        self.path = Path(self.enterContext(tempfile.TemporaryDirectory()), "site")
+        self.wal = Path(f"{self.path}-wal")
+        self.connection = self.connect("PRAGMA journal_mode=WAL")
+        self.execute("CREATE TABLE t (n)")
+
+    def connect(self, command):
+        options = {"init_command": command, "timeout": 0}
+        settings = {"ENGINE": "django.db.backends.sqlite3", "NAME": self.path, "OPTIONS": options}
+        self.addCleanup(lambda: self.connection.close())
+        return ConnectionHandler({"default": settings}).create_connection("default")
+
+    def execute(self, statement):
+        with self.connection.cursor() as cursor:
+            return cursor.execute(statement).fetchall()
+
+    def assert_wal_survives_a_backup(self):
+        self.execute("INSERT INTO t VALUES (1)")
+        for path in self.path.parent.glob("site*"):
+            shutil.copy(path, self.path.with_name("backup"))
+        subprocess.run([sys.executable, "-Sc", REQUEST, self.path], check=True)
+        self.assertTrue(self.wal.exists())
+
+    def test_wal_survives_a_backup_in_each_session(self):
+        self.assert_wal_survives_a_backup()
+        self.connection.close()
+        self.assert_wal_survives_a_backup()
+
+    def test_last_connection_merges_the_wal(self):
+        self.connection.close()
+        self.assertFalse(self.wal.exists())
+
+    def test_journal_mode_can_be_changed(self):
+        self.assertEqual(self.execute("PRAGMA journal_mode = DELETE"), [("delete",)])
+        self.execute("INSERT INTO t VALUES (1)")
+        self.execute("PRAGMA journal_mode = WAL")
+        self.assert_wal_survives_a_backup()
+
+    def test_connection_can_lock_the_file_for_itself(self):
+        self.execute("PRAGMA locking_mode = EXCLUSIVE")
+        self.execute("INSERT INTO t VALUES (1)")
+        self.assertEqual(self.execute("SELECT n FROM t"), [(1,)])
+
+    def test_reconnecting_uses_up_no_descriptors(self):
+        gc.collect()
+        before = len(os.listdir("/dev/fd"))
+        for _ in range(20):
+            self.connection.close()
+            self.execute("SELECT n FROM t")
+        self.assertLess(len(os.listdir("/dev/fd")), before + 5)
