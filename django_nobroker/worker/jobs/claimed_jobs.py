@@ -37,6 +37,8 @@ WAIT_FOR_START = 1.0
 # up to LONGEST_BACKOFF.
 FIRST_BACKOFF = 0.1
 LONGEST_BACKOFF = 1.0
+# The most seconds that a single slot waits for the release of jobs. Their rows may be locked.
+WAIT_FOR_RELEASE = 5.0
 
 NOT_RUNNING = (Phase.WAITING, Phase.ENDED)
 
@@ -61,6 +63,11 @@ class ClaimedJobs:
         self._left_to_expire: set[tuple[int, int]] = set()
         # Jobs that no runner was given yet.
         self._new: list[ClaimedJob] = []
+        # With one slot, withdrawn jobs leave a gap in the order. No job starts until it is closed.
+        self._has_gap = False
+        # The jobs of the gap that aren't released yet, and until when they are waited for.
+        self._unreleased: set[ClaimedJob] = set()
+        self._release_by = 0.0
         self._unfinished = 0
         self._isolated: set[ClaimedJob] = set()
         self._moved_at = monotonic()
@@ -89,7 +96,7 @@ class ClaimedJobs:
 
     def room(self) -> int:
         """Return how many more jobs fit. If none does, the claimer is woken when that changes."""
-        if self.is_behind or monotonic() < self._backs_off_until:
+        if self.is_behind or self._has_gap or monotonic() < self._backs_off_until:
             return 0
         if self._isolated or self.prefetch_rules.saves_each:
             # No prefetch, and finished jobs count until they are settled: in a crash they would run
@@ -119,12 +126,28 @@ class ClaimedJobs:
         """Poll again if a job is settled during this poll, because that may free another job."""
         self._wake_when_settled = True
 
+    def close_gap(self) -> bool:
+        """Return True once after withdrawn jobs are released: the next claim must find them."""
+        if not self._has_gap:
+            return False
+        with self._lock:
+            if self._unreleased and monotonic() < self._release_by:
+                return False
+            if any(claimed.phase is Phase.WAITING for claimed in self._jobs.values()):
+                return False
+            self._unreleased.clear()
+            self._has_gap = False
+        return True
+
     def end_poll(self) -> None:
         """Record that the poll found no job that waits for another one to be settled."""
         self._wake_when_settled = bool(self._isolated) or self.prefetch_rules.saves_each
 
     def withdraw_overdue(self) -> list[ClaimedJob]:
         """Withdraw all unstarted jobs if one has waited too long, and lease fewer for a while."""
+        if self._has_gap:
+            # A claim that was under way has leased jobs from behind the gap.
+            return self.withdraw(at_lock=False)
         waited = self.longest_wait()
         is_behind_slow_job = self.is_stalled(WAIT_FOR_SLOT)
         if waited < WAIT_FOR_SLOT + (0.0 if is_behind_slow_job else self.prefetch_rules.extra_wait):
@@ -150,7 +173,7 @@ class ClaimedJobs:
         """Return the jobs that no runner has been given yet; each is returned once."""
         with self._lock:
             new, self._new = self._new, []
-        return new
+            return [] if self._has_gap else new
 
     def withdraw(self, *, at_lock: bool = True) -> list[ClaimedJob]:
         """Return the unstarted jobs, and prevent runners from starting them.
@@ -159,8 +182,14 @@ class ClaimedJobs:
         """
         phases = UNSTARTED if at_lock else (Phase.WAITING,)
         with self._lock:
-            waiting = [claimed for claimed in self._jobs.values() if claimed.end(*phases)]
+            # Last first: a runner skips withdrawn jobs, and would start one behind them.
+            waiting = [claimed for claimed in reversed(self._jobs.values()) if claimed.end(*phases)]
+            waiting.reverse()
             self._unfinished -= len(waiting)
+            if waiting and self._slots == 1:
+                self._has_gap = True
+                self._unreleased.update(waiting)
+                self._release_by = monotonic() + WAIT_FOR_RELEASE
         if waiting:
             self._wake()
         return waiting
@@ -198,9 +227,10 @@ class ClaimedJobs:
                 if self._jobs.pop(one.key, None) is None:
                     self._stuck.pop(one.key, None)
                 self._isolated.discard(one)
+                self._unreleased.discard(one)
                 if self._latest.get(one.job.id) is one:
                     del self._latest[one.job.id]
-        if self._wake_when_settled or was_behind:
+        if self._wake_when_settled or was_behind or self._has_gap:
             self._wake()
 
     def set_aside(self, claimed: ClaimedJob) -> bool:

@@ -191,6 +191,10 @@ class Watermarks:
         """
         self._set(lane, sql.Watermark(last.available_at, last.id))
 
+    def clear(self) -> None:
+        """Forget all marks."""
+        self._marks.clear()
+
     def _set(self, lane: sql.Lane, mark: sql.Watermark) -> None:
         self._marks.pop(lane, None)
         self._marks[lane] = mark
