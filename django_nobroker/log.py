@@ -21,6 +21,8 @@ class RunningJob(Protocol):
     job: Any
     # The thread that runs the attempt and its queries.
     runner_thread: int | None
+    is_in_transaction: bool
+    has_escaped_writes: bool
 
     @property
     def log_buffer(self) -> object | None:
