@@ -15,6 +15,7 @@ from django_nobroker.signals import job_enqueued
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.transitions import periodic
+from django_nobroker.worker.maintenance import schedules
 from django_nobroker.worker.maintenance.schedules import DeclareSchedules
 from tests.support.rows import SELDOM
 from tests.support.work import Quiet, work
@@ -25,8 +26,8 @@ TAGS = ["inserts", "locks", "writes"]
 SYNC = {"queue": "sync", "payload": 1, "every": SELDOM}
 
 
-def setting(**schedules):
-    return override_settings(NOBROKER={"PERIODIC": schedules})
+def setting(**entries):
+    return override_settings(NOBROKER={"PERIODIC": entries})
 
 
 class ScheduleTests(Quiet, TestCase):
@@ -62,6 +63,37 @@ class ScheduleTests(Quiet, TestCase):
         due = Schedule.objects.get().last_at
         self.assertEqual(Job.objects.get().scheduled_for, due)
         self.assertLess(abs((schedule.now - due).total_seconds()), 60)
+
+    def burst_after_one_schedule(self, later):
+        """Return a burst that ticks `later` s after its start, and has time for one schedule."""
+        with setting(first=SYNC, second=SYNC):
+            Bench().maintenance.tick()
+            bench = Bench(queues=["other"], burst=True)
+        Schedule.objects.update(next_at=Ahead(-600))
+        due_schedules = periodic.due_schedules
+        self.enterContext(
+            mock.patch.object(periodic, "due_schedules", lambda *args: due_schedules(*args)[:1])
+        )
+        # Time stands still, except that each job uses up the budget of a tick.
+        now = monotonic() + later
+        self.enterContext(mock.patch.object(schedules, "monotonic", lambda: now + bench.returns))
+        bench.maintenance.tick()
+        self.assertEqual(Job.objects.count(), 1)
+        return bench
+
+    def test_burst_waits_for_schedules_that_were_due_at_its_start(self):
+        bench = self.burst_after_one_schedule(later=0)
+        bench.stop_conditions.check(busy=False)
+        self.assertFalse(bench.context.is_stopping)
+        bench.maintenance.tick()
+        bench.maintenance.tick()
+        bench.stop_conditions.check(busy=False)
+        self.assertEqual((Job.objects.count(), bench.context.is_stopping), (2, True))
+
+    def test_burst_does_not_wait_for_later_slots(self):
+        bench = self.burst_after_one_schedule(later=3600)
+        bench.stop_conditions.check(busy=False)
+        self.assertTrue(bench.context.is_stopping)
 
     def test_maintenance_wakes_for_the_next_slot(self):
         with setting(sync={**SYNC, "every": 1}):
