@@ -17,6 +17,7 @@ from django.utils.module_loading import import_string
 from .. import conf
 from ..integrations import telemetry
 from ..models import Job
+from ..values.failures import original_error
 from ..values.metadata import UNMAILED, marks_unmailed
 from . import opentelemetry, sentry
 
@@ -55,7 +56,7 @@ def _run_in(
             if (error := attempt()) is not None:
                 raise error
     except BaseException as raised:
-        return raised
+        return original_error(raised)
     return error
 
 

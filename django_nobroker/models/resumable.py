@@ -10,6 +10,7 @@ from asgiref.sync import sync_to_async
 from django.db.models import Manager
 
 from ..exceptions import QueueError
+from ..values.failures import KeepingFrozenErrors
 
 if TYPE_CHECKING:
     from ..steps import Checkpoints, Loop
@@ -58,7 +59,8 @@ class ResumableMixin:
 
         Later attempts get the stored result without a call.
         """
-        return self._get_checkpoints().step(name, function, args, kwargs)
+        with KeepingFrozenErrors():
+            return self._get_checkpoints().step(name, function, args, kwargs)
 
     def remember(
         self,
@@ -72,7 +74,8 @@ class ResumableMixin:
 
         Later attempts get the stored result without a call. A crash before the save repeats it.
         """
-        return self._get_checkpoints().remember(name, function, args, kwargs)
+        with KeepingFrozenErrors():
+            return self._get_checkpoints().remember(name, function, args, kwargs)
 
     def sleep(self, name: str, duration: float | timedelta) -> None:
         """Leave the handler and run it again after `duration`, when this call returns at once."""
@@ -95,7 +98,8 @@ class ResumableMixin:
         **kwargs: Params.kwargs,
     ) -> Any:
         """Like step(), for an async handler. The function may be sync or async."""
-        return await self._run_async(self._get_checkpoints().step, name, function, args, kwargs)
+        with KeepingFrozenErrors():
+            return await self._run_async(self._get_checkpoints().step, name, function, args, kwargs)
 
     async def aremember(
         self,
@@ -106,7 +110,8 @@ class ResumableMixin:
         **kwargs: Params.kwargs,
     ) -> Any:
         """Like remember(), for an async handler. Calls of async functions can run at once."""
-        return await self._get_checkpoints().aremember(name, function, args, kwargs)
+        with KeepingFrozenErrors():
+            return await self._get_checkpoints().aremember(name, function, args, kwargs)
 
     async def asleep(self, name: str, duration: float | timedelta) -> None:
         """Like sleep(), for an async handler."""

@@ -17,6 +17,7 @@ from .. import compat
 from ..clock import Now, monotonic
 from ..models import Step
 from ..output.texts import remember_secrets
+from ..values.failures import original_error
 from . import state
 from .base import BaseCheckpoints
 from .keyset import Keyset
@@ -86,7 +87,11 @@ class Loop(Generic[Row]):
         if self._has_begun and (error is not None or caught is not None):
             self.state = state.restore(self.state, state.unpack(self._saved).state or {})
         if error is not None:
-            self._transaction.__exit__(kind, error, traceback)
+            try:
+                self._transaction.__exit__(kind, error, traceback)
+            except Exception as raised:
+                if original_error(raised) is not original_error(error):
+                    raise
             if isinstance(self._pages, Positions):
                 self._pages.abandon()
         elif caught is not None:

@@ -26,6 +26,7 @@ from ..policies import policy_of
 from ..tasks import calls, typed
 from ..values import metadata
 from ..values.arguments import checked_expires
+from ..values.failures import original_error
 
 if TYPE_CHECKING:
     from ..models import Batch, Job, Step
@@ -277,6 +278,6 @@ class ImmediateBackend(NobrokerBackend):
         except Suspend as suspension:
             return self._attempt(result) if suspension.message is None else suspension
         except BaseException as error:
-            return error
+            return original_error(error)
         compat.update_result(result, return_value=calls.read_result(text))
         return None

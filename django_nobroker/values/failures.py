@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 MAX_CLASS = 200
@@ -48,6 +49,43 @@ class Failure:
     def remote(cls, message: str) -> Failure:
         """Return the failure that another program reported, without a prefix to its message."""
         return cls("django_nobroker.exceptions.RemoteError", clean(message, MAX_MESSAGE))
+
+
+def original_error(error: BaseException) -> BaseException:
+    """Return the frozen exception that a @contextmanager has failed to pass on, or else `error`.
+
+    contextlib assigns its `__traceback__`, which a frozen class refuses with another error.
+    """
+    with suppress(Exception):
+        while error.__context__ is not None and _is_refused_assignment(error):
+            error = error.__context__
+    return error
+
+
+def _is_refused_assignment(error: BaseException) -> bool:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return any(
+        caller.f_globals.get("__name__") == "contextlib"
+        and caller.f_code.co_name in ("__exit__", "__aexit__")
+        and called.f_code.co_name.endswith(("setattr__", "setattrs"))
+        for caller, called in pairwise(frames)
+    )
+
+
+class KeepingFrozenErrors:
+    """Raises the `original_error` of a block, so that the caller can catch it by its class."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is None or (original := original_error(error)) is error:
+            return
+        context = original.__context__
+        try:
+            raise original
+        finally:
+            object.__setattr__(original, "__context__", context)
 
 
 def drop_tracebacks(error: BaseException | None) -> None:
