@@ -102,6 +102,19 @@ class SaveTests(TestCase):
         self.assertEqual(self.interval(0.2), 0.1)
         self.assertEqual(self.interval(max_attempts=2), 0.25)
 
+    def test_interval_counts_from_the_last_commit(self):
+        bench, (first, second, *_) = bench_with_backlog(0.5)
+        completer = bench.completer
+        with (
+            mock.patch("django_nobroker.worker.settling.completer.monotonic", return_value=100.0),
+            mock.patch("django_nobroker.worker.settling.completer.WorkerConnection"),
+            mock.patch.object(completer, "settle"),
+        ):
+            completer.put(Completion(first, None, 0.01))
+            completer.stop()
+            completer.run()
+        self.assertEqual(completer._due_at([Completion(second, None, 0.01)]), 100.25)
+
     def test_nothing_waits_longer_up_to_the_default(self):
         for prefetch in (None, 0, 0.05, 0.1):
             self.assertEqual(self.interval(prefetch), 0, prefetch)
