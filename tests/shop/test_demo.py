@@ -4,11 +4,14 @@ import io
 import tempfile
 import urllib.error
 import urllib.request
+from pathlib import Path
+from unittest import mock
 
 from django.core.management.base import OutputWrapper
 from django.db import connection
 from django.test import SimpleTestCase, TestCase, tag
 
+import bootstrap
 from django_nobroker import Queue
 from testproject.demo import tally
 from testproject.demo.progress import Progress
@@ -118,6 +121,19 @@ class ProgressTests(SimpleTestCase):
         with Progress(OutputWrapper(out), "working", 0) as progress:
             progress.show(0)
         self.assertIn("0 of 0", out.getvalue())
+
+
+class EnvironmentTests(SimpleTestCase):
+    def test_demo_installs_what_cron_schedules_need(self):
+        root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with (
+            mock.patch.multiple(bootstrap, ROOT=root, _key=lambda kind: ""),
+            mock.patch.object(bootstrap, "_create", side_effect=Path.mkdir),
+            mock.patch.object(bootstrap, "_install") as install,
+            mock.patch("sys.stderr", io.StringIO()),
+        ):
+            bootstrap.prepare("demo")
+        self.assertIn("cron", install.call_args.args[-1])
 
 
 @alone
