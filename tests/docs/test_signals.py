@@ -9,7 +9,7 @@ from .project import GuideTestCase
 TASKS = """
 import asyncio
 from django_nobroker import task
-from .clients import api
+from .clients import api, unsent
 
 @task
 async def call(url):
@@ -24,6 +24,8 @@ async def call(url):
     client.aclose = close_and_report
     response = await client.post(url, json={"messages": [{"content": "Hello"}]})
     response.raise_for_status()
+    for text in ("One", "Two"):
+        unsent.append(client.build_request("POST", url, json={"messages": [{"content": text}]}))
 """
 APPS = """
 from django.apps import AppConfig
@@ -38,7 +40,7 @@ class ShopConfig(AppConfig):
 
 @tag("any-database")
 class ClientTests(GuideTestCase):
-    def test_stopping_worker_closes_the_shared_client(self):
+    def test_stopping_worker_flushes_and_closes_the_shared_client(self):
         api = self.enterContext(LanguageModel(seconds_per_word=0))
         self.start("../reference/signals", files={"shop.tasks": TASKS, "shop.apps": APPS})
         self.shell(f"from shop.tasks import call\ncall.enqueue({api.url!r})")
@@ -46,4 +48,5 @@ class ClientTests(GuideTestCase):
         self.wait_for(lambda: self.states() == {"done": 1})
         self.stop(worker)
         self.assertIn("Closed on the job's loop: True", self.log)
+        self.assertEqual(api.prompts, ["Hello", "One", "Two"])
         self.assertNotIn("Traceback", self.log)
