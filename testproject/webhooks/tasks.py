@@ -17,6 +17,8 @@ from .models import Endpoint, Message
 # Loading the certificates is slow, so do it once.
 SSL_CONTEXT = httpx.create_ssl_context()
 WAITS = [5, 300, 1800, 2 * 3600, 5 * 3600, 10 * 3600]
+# The last two come from a bad host name and a bad port.
+ENDPOINT_ERRORS = (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError, ExceptionGroup)
 
 
 @transaction.atomic
@@ -41,8 +43,10 @@ def deliver(endpoint_id, message_id):
         except Snooze:
             record_failure(endpoint_id)
             raise
-        except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+        except ENDPOINT_ERRORS as error:
             record_failure(endpoint_id)
+            if isinstance(error, httpx.HTTPStatusError) and error.response.status_code == 410:
+                Endpoint.objects.filter(pk=endpoint_id).update(enabled=False)
             raise Retry(repr(error)) from None
         messages.update(delivered=True)
         record_success(endpoint_id)
@@ -50,7 +54,8 @@ def deliver(endpoint_id, message_id):
 
 def send(message):
     response = post(message)
-    if response.status_code == 429:
+    status = response.status_code
+    if status == 429 or (status == 503 and "Retry-After" in response.headers):
         raise Snooze(retry_after(response), pause=f"limit:endpoint:{message.endpoint_id}")
     response.raise_for_status()
 
@@ -61,7 +66,7 @@ def post(message):
 
 async def post_in_time(url, body, headers):
     async with (
-        asyncio.timeout(10),
+        asyncio.timeout(20),
         httpx.AsyncClient(verify=SSL_CONTEXT, timeout=None) as client,
         client.stream("POST", url, content=body, headers=headers) as response,
     ):
