@@ -37,6 +37,21 @@ while Job.objects.filter(state="ready").exists():
     advance({period})
     now += {period}
 """
+RETRY_AT_ONCE = """
+import io
+from unittest import mock
+from urllib.error import HTTPError
+
+from django_nobroker import Snooze
+from shop import payments
+
+refusal = HTTPError("", 429, "Too Many Requests", {"Retry-After": "0"}, io.BytesIO())
+payments.urlopen = mock.Mock(side_effect=refusal)
+try:
+    payments.sync_payments.call(1)
+except Snooze as snooze:
+    result = snooze.seconds
+"""
 
 
 @tag("any-database")
@@ -51,3 +66,7 @@ class BacklogTests(GuideTestCase):
                 answered = self.shell(BACKLOG.format(jobs=30, **api))
                 self.assertEqual(self.states(), {"done": 30})
                 self.assertEqual((len(answered), len(set(answered))), (30, 30))
+
+    def test_retry_after_zero_still_pauses(self):
+        self.start("limits", until="Back off after a 429")
+        self.assertEqual(self.shell(RETRY_AT_ONCE), 1)

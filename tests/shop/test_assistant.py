@@ -13,7 +13,7 @@ from django.db import OperationalError, connection
 from django.test import SimpleTestCase, TransactionTestCase, tag
 from django.urls import reverse
 
-from django_nobroker import Job
+from django_nobroker import Job, Snooze
 from django_nobroker.testing import run_due
 from testproject.demo.language_model import ADVICE
 from testproject.shop.models import Answer
@@ -90,6 +90,13 @@ class LimitTests(AssistantTestCase):
         del self.model.refusal
         run_due(skip_delays=True, raise_errors=True)
         self.assertEqual(set(Job.objects.values_list("state", "attempts")), {("done", 1)})
+
+    def test_retry_after_zero_still_pauses(self):
+        self.model.refusal = lambda prompt: (429, "tokens", "0")
+        self.ask()
+        with mock.patch.object(self.tasks, "Snooze", return_value=Snooze(3600)) as snooze:
+            run_due()
+        snooze.assert_called_once_with(1)
 
     def test_429_costs_no_attempt_however_often_a_job_has_snoozed(self):
         refusals = [(429, "rate_limit_exceeded")] * 8

@@ -27,5 +27,7 @@ def find_company(email: str) -> str:
     except urllib.error.HTTPError as error:
         with error:
             if error.code == HTTPStatus.TOO_MANY_REQUESTS:
-                raise TooManyRequests(float(error.headers["Retry-After"])) from None
+                header = error.headers.get("Retry-After", "")
+                seconds = max(int(header), 1) if header.isdecimal() else 60
+                raise TooManyRequests(seconds) from None
             raise
