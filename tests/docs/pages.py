@@ -13,7 +13,10 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 TUTORIAL = "docs/tutorial/first-job.md"
 # Guides that build a program in stages. Their tests paste them into a project of their own.
-PROGRAMS = {f"docs/how-to/{name}.md" for name in ("heavy-jobs", "slow-apis", "tenants", "webhooks")}
+PROGRAMS = {
+    f"docs/how-to/{name}.md"
+    for name in ("heavy-jobs", "imports-and-exports", "slow-apis", "tenants", "webhooks")
+}
 PROGRAMS.add("docs/reference/signals.md")
 
 FENCE = re.compile(r"^( *)```([^\n`]*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
