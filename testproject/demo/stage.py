@@ -9,10 +9,12 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from django.db import OperationalError, connection
 
+from testproject.shop.imports.models import PrivateStorage
+
 
 def clear() -> None:
     """Remove what an earlier demonstration left, and make an empty, migrated database."""
-    for directory in (settings.MAIL_DIR, settings.MEDIA_ROOT):
+    for directory in (settings.MAIL_DIR, settings.MEDIA_ROOT, PrivateStorage().location):
         shutil.rmtree(directory, ignore_errors=True)
     name = connection.settings_dict["NAME"]
     connection.close()

@@ -1,5 +1,6 @@
-"""The shop's two forms."""
+"""The shop's forms."""
 
+import uuid
 from collections.abc import Iterable
 from typing import Any
 
@@ -18,7 +19,22 @@ class SignUpForm(UserCreationForm):
         fields = ("username", "email")
 
 
-class OrderForm(forms.Form):
+class OnceForm(forms.Form):
+    """A form that recognizes the second request of a double click."""
+
+    token = forms.UUIDField(initial=uuid.uuid4, required=False, widget=forms.HiddenInput)
+
+    def content(self) -> str:
+        """Return a text that differs whenever the user's input does."""
+        raise NotImplementedError
+
+    def submission(self, user: Any) -> uuid.UUID:
+        """Return a key for a unique column. Going back to change the form gives a new one."""
+        token = self.cleaned_data["token"] or uuid.uuid4()
+        return uuid.uuid5(token, f"{user.pk}:{self.content()}")
+
+
+class OrderForm(OnceForm):
     """How many of each product."""
 
     def __init__(self, products: Iterable[Product], *args: Any, **kwargs: Any) -> None:
@@ -42,6 +58,9 @@ class OrderForm(forms.Form):
     def basket(self) -> dict[Product, int]:
         chosen = self.cleaned_data
         return {product: chosen[name] for name, product in self.products.items() if chosen[name]}
+
+    def content(self) -> str:
+        return str([(product.pk, quantity) for product, quantity in self.basket().items()])
 
     def shelf(self) -> list[tuple[Product, forms.BoundField]]:
         """Return each product with its field, for the template."""

@@ -56,6 +56,7 @@ class Order(models.Model):
     placed_at = models.DateTimeField(default=timezone.now)
     # When the warehouse said that it knows of the order.
     announced_at = models.DateTimeField(null=True, blank=True)
+    submission = models.UUIDField(null=True, unique=True, editable=False)
 
     class Meta:
         ordering = ("-id",)

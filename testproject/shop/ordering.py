@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from typing import Any
+from uuid import UUID
 
 from django.db import transaction
 from django.db.models import Count
@@ -13,9 +14,11 @@ from .models import Order, OrderLine, Product
 
 
 @transaction.atomic
-def place_order(customer: Any, basket: Mapping[Product, int]) -> Order:
-    """Write the order, and enqueue what is to be done about it."""
-    order = Order.objects.create(customer=customer)
+def place_order(customer: Any, basket: Mapping[Product, int], submission: UUID) -> Order:
+    """Write the order, and enqueue what is to be done about it, once for each submission."""
+    order, is_new = Order.objects.get_or_create(customer=customer, submission=submission)
+    if not is_new:
+        return order
     OrderLine.objects.bulk_create(
         OrderLine(order=order, product=product, quantity=quantity, price=product.price)
         for product, quantity in basket.items()

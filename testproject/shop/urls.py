@@ -15,6 +15,8 @@ urlpatterns = [
     path("orders/<int:pk>/", views.OrderDetail.as_view(), name="order"),
     path("uploads/", imports.create, name="upload-create"),
     path("uploads/<int:pk>/", imports.detail, name="upload"),
+    path("uploads/<int:pk>/file/", imports.download, name="upload-file"),
     path("uploads/<int:pk>/cancel/", imports.cancel, name="upload-cancel"),
     path("uploads/<int:pk>/decide/", imports.decide, name="upload-decide"),
+    path("approvals/", imports.approvals, name="approvals"),
 ]

@@ -9,6 +9,7 @@ from django.db.models import Prefetch, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse, reverse_lazy
+from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_http_methods
 from django.views.generic import CreateView, DetailView, ListView
 
@@ -34,6 +35,7 @@ class SignUpView(CreateView):
         return response
 
 
+@never_cache
 @require_http_methods(["GET", "HEAD", "POST"])
 def catalogue(request: HttpRequest) -> HttpResponse:
     form = OrderForm(_products(LARGE), request.POST or None)
@@ -41,7 +43,7 @@ def catalogue(request: HttpRequest) -> HttpResponse:
         if not request.user.is_authenticated:
             return redirect_to_login(reverse("catalogue"))
         if form.is_valid():
-            return redirect(place_order(request.user, form.basket()))
+            return redirect(place_order(request.user, form.basket(), form.submission(request.user)))
     return render(request, "shop/catalogue.html", {"form": form})
 
 
@@ -62,7 +64,9 @@ class OrderDetail(LoginRequiredMixin, DetailView):
     def get_context_data(self, **kwargs: Any) -> dict[str, Any]:
         jobs = jobs_of(self.object)
         moving = any(job.state in ("ready", "leased") for job in jobs)
-        return super().get_context_data(jobs=jobs, moving=moving, **kwargs)
+        webhooks = [job for job in jobs if job.queue == "webhooks"]
+        given_up = all(job.state in ("dead", "cancelled") for job in webhooks)
+        return super().get_context_data(jobs=jobs, moving=moving, given_up=given_up, **kwargs)
 
 
 def _products(width: int) -> QuerySet[Product]:

@@ -1,24 +1,35 @@
 """The import of contacts, from the upload to the manager's decision."""
 
+import io
 import time
+from importlib import import_module
+from pathlib import Path
 from unittest import mock, skipUnless
+from urllib.error import HTTPError
 
+from django.apps import apps
+from django.conf import settings
 from django.contrib.auth.models import Permission
 from django.core import mail
 from django.core.cache import cache
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
 from django.core.files.uploadedfile import SimpleUploadedFile
+from django.db import connection
 from django.test import Client, TestCase, override_settings, tag
 from django.urls import reverse
+from django.utils.html import escape
 
 from django_nobroker import Batch, Job
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due, run_interrupted
 from testproject import settings as project
-from testproject.shop.imports import directory
+from testproject.shop.imports import directory, tasks
 from testproject.shop.models import Upload
 from tests.shop.scene import Shop
+from tests.shop.spreadsheets import FILES
 
-EMAILS = ["ann@acme.example", "bob@initech.example", "eve@"]
+EMAILS = ["ann@acme.example", "bob@initech.example", "eve@globex.example", "nobody"]
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
@@ -46,8 +57,12 @@ class ImportTests(Shop, TestCase):
         upload = self.upload()
         run_interrupted(ignore_rates=True)
         companies = upload.contacts.order_by("pk").values_list("company", flat=True)
-        self.assertEqual(list(companies), ["Acme", "Initech", ""])
+        self.assertEqual(list(companies), ["Acme", "Initech", "Globex"])
         self.assertContains(self.client.get(self.url), "4 of 4 jobs done")
+        self.assertContains(
+            self.client.get(self.url), "Row 5 – email: Enter a valid email address."
+        )
+        self.assertContains(self.manager.get(reverse("approvals")), self.url)
         self.assertContains(self.manager.get(self.url), "Approve")
         self.manager.post(f"{self.url}decide/", {"approve": ""})
         self.manager.post(f"{self.url}decide/", {"reject": ""})
@@ -55,7 +70,7 @@ class ImportTests(Shop, TestCase):
         self.assertContains(self.client.get(self.url), "Reviewed by mia")
         recipients = [message.to for message in mail.outbox]
         self.assertEqual(recipients, [["ada@customers.example"], ["manager@orchard.example"]])
-        self.assertIn("2 of 3 contacts", mail.outbox[0].body)
+        self.assertIn("3 of 3 contacts", mail.outbox[0].body)
 
     @tag("exhaustive")
     def test_rejection(self):
@@ -86,8 +101,36 @@ class ImportTests(Shop, TestCase):
         self.work(max_jobs=4)
         self.client.post(f"{self.url}cancel/")
         self.assertEqual((self.run_jobs(), mail.outbox), ("CANCELLED", []))
-        self.assertEqual((self.directory.lookups, upload.contacts.count()), (3, 40))
-        self.assertContains(self.client.get(self.url), "4 of 41 jobs done, 37 cancelled")
+        self.assertEqual((self.directory.lookups, upload.contacts.count()), (3, 0))
+        self.assertEqual(Batch.about(upload)[0].progress().cancelled, 37)
+
+    def test_batch_that_an_operator_cancels_is_removed_and_cannot_be_retried(self):
+        upload = self.upload([f"user{number}@acme.example" for number in range(3)])
+        with mock.patch.multiple(tasks, CHUNK_SIZE=1, CHUNKS_PER_TURN=1):
+            self.work(max_jobs=1)
+        self.assertEqual(upload.contacts.count(), 1)
+        [batch] = Batch.about(upload)
+        batch.cancel()
+        self.assertEqual((self.run_jobs(), upload.contacts.count()), ("STOPPED", 0))
+        batch.retry(cancelled=True)
+        self.assertEqual((self.run_jobs(), upload.contacts.count()), ("STOPPED", 0))
+        self.assertIn("Upload the file again", Job.objects.dead().get().last_error)
+        self.assertEqual(mail.outbox, [])
+
+    def test_import_whose_reader_dies_is_stopped(self):
+        upload = self.upload()
+        upload.file.storage.delete(upload.file.name)
+        self.assertEqual((self.run_jobs(), mail.outbox), ("STOPPED", []))
+        self.assertContains(self.client.get(self.url), "upload the file again")
+
+    @tag("exhaustive")
+    def test_small_import_does_not_wait_for_the_lookups_of_a_large_one(self):
+        self.upload([f"user{number}@acme.example" for number in range(20)])
+        self.client.force_login(self.customer("sam"))
+        self.upload(["sam@acme.example"])
+        with mock.patch.object(directory, "find_company", return_value="Acme") as find:
+            self.run_jobs()
+        self.assertIn(mock.call("sam@acme.example"), find.call_args_list[:10])
 
     @tag("exhaustive")
     def test_429_pauses_all_lookups(self):
@@ -105,9 +148,10 @@ class ImportTests(Shop, TestCase):
         cache.set("directory-429", time.time() - 601)
         self.upload(EMAILS[:1])
         with mock.patch.object(directory, "find_company", side_effect=directory.TooManyRequests(1)):
-            self.run_jobs()
-        self.assertIn("TooManyRequests", Job.objects.dead().get().last_error)
-        Job.objects.dead().retry()
+            self.assertEqual(self.run_jobs(), "REVIEW")
+        lookup = Job.objects.get(task=tasks.enrich.module_path)
+        self.assertIn("TooManyRequests", lookup.failed_attempts.latest("pk").error_class)
+        self.upload(EMAILS[:1])
         self.assertEqual(self.run_jobs(), "REVIEW")
         self.assertIsNone(cache.get("directory-429"))
 
@@ -117,18 +161,66 @@ class ImportTests(Shop, TestCase):
             directory.find_company("ann@acme.example")
         self.assertEqual(caught.exception.retry_after, 2)
 
-    @tag("exhaustive")
-    def test_skipping_a_hopeless_row_lets_the_report_go_out(self):
-        upload = self.upload([*EMAILS, "nobody"])
-        self.assertEqual(self.run_jobs(), "IMPORTING")
-        self.assertContains(self.client.get(self.url), "4 of 5 jobs done, 1 failed")
-        Batch.about(upload)[0].skip()
-        self.assertEqual(self.run_jobs(), "REVIEW")
+    def test_retry_after_zero_still_pauses(self):
+        refusal = HTTPError("", 429, "Too Many Requests", {"Retry-After": "0"}, io.BytesIO())
+        opening = mock.patch("urllib.request.OpenerDirector.open", side_effect=refusal)
+        with opening, self.assertRaises(directory.TooManyRequests) as caught:
+            directory.find_company("ann@acme.example")
+        self.assertEqual(caught.exception.retry_after, 1)
 
-    def test_file_without_the_column_fails_at_once(self):
-        upload = self.upload(header="name")
-        self.run_jobs()
-        self.assertEqual((Job.objects.dead().get().attempts, upload.contacts.count()), (1, 0))
+    @tag("exhaustive")
+    def test_hopeless_lookup_does_not_hold_up_the_report(self):
+        self.upload(EMAILS[:2])
+        with mock.patch.object(directory, "find_company", side_effect=["Acme", *[OSError] * 3]):
+            self.assertEqual(self.run_jobs(), "REVIEW")
+        self.assertIn("1 of 2 contacts", mail.outbox[0].body)
+
+    @tag("exhaustive")
+    def test_each_file_is_imported_or_refused_with_its_reason(self):
+        for file in FILES:
+            with self.subTest(file.name):
+                form = {"file": SimpleUploadedFile(file.name, file.content)}
+                url = self.client.post(reverse("upload-create"), form).url
+                self.assertEqual(self.run_jobs(), "REFUSED" if file.is_refused else "REVIEW")
+                contacts = Upload.objects.latest("pk").contacts.order_by("pk")
+                self.assertEqual([contact.email for contact in contacts], file.emails)
+                self.assertContains(self.client.get(url), escape(file.reason))
+        self.assertFalse(Job.objects.dead().exists())
+
+    def test_double_click_starts_one_import(self):
+        url = reverse("upload-create")
+        token = self.client.get(url).context["form"]["token"].value()
+        for content, count in [
+            (b"email\na@b.example", 1),
+            (b"email\na@b.example", 1),
+            (b"email", 2),
+        ]:
+            self.client.post(url, {"token": token, "file": SimpleUploadedFile("a.csv", content)})
+            self.assertEqual(Upload.objects.count(), count)
+        self.assertEqual(Job.objects.filter(task=tasks.read_file.module_path).count(), 2)
+
+    def test_only_the_owner_and_managers_get_the_file(self):
+        self.upload()
+        self.assertEqual([*Path(settings.MEDIA_ROOT).rglob("*.csv")], [])
+        url = f"{self.url}file/"
+        for client in (self.client, self.manager):
+            self.assertIn(EMAILS[0].encode(), client.get(url).getvalue())
+        self.assertEqual(Client().get(url).status_code, 302)
+        self.client.force_login(self.customer("sam"))
+        self.assertNotContains(self.client.get(reverse("upload-create")), self.url)
+        with self.assertLogs("django.request", "WARNING"):
+            self.assertEqual(self.client.get(url).status_code, 404)
+            self.assertEqual(self.client.get(reverse("approvals")).status_code, 403)
+
+    def test_migration_moves_stored_files_out_of_public_reach(self):
+        name = default_storage.save("uploads/old.csv", ContentFile(b"email"))
+        upload = Upload.objects.create(owner=self.customer("sam"), file=name)
+        migration = import_module(
+            "testproject.shop.migrations.0006_private_uploads_and_submissions"
+        )
+        migration.move_files(apps, mock.Mock(connection=connection))
+        self.assertFalse(default_storage.exists(name))
+        self.assertEqual(Path(upload.file.path).read_bytes(), b"email")
 
     def test_only_the_owner_cancels_and_only_a_manager_decides(self):
         self.upload()

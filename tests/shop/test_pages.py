@@ -3,6 +3,7 @@
 from django.contrib.auth.models import User
 from django.core import mail
 from django.test import TestCase, TransactionTestCase, tag
+from django.utils import timezone
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
@@ -82,6 +83,25 @@ class OrderTests(Shop, TestCase):
         for job in jobs.values():
             self.assertEqual(job.subject, f"shop.order:{order.pk}")
             self.assertEqual(job.payload["order"], order.pk)
+
+    def test_double_click_places_one_order(self):
+        form = {"token": self.client.get("/").context["form"]["token"].value()}
+        answers = [self.client.post("/", form | {f"product-{self.apples.pk}": 2}) for _ in "12"]
+        self.assertEqual(
+            {answer.url for answer in answers}, {Order.objects.get().get_absolute_url()}
+        )
+        self.assertEqual(Job.objects.count(), 2)
+        # The customer goes back, and chooses something else.
+        self.client.post("/", form | {f"product-{self.apples.pk}": 3})
+        self.assertEqual(Order.objects.count(), 2)
+
+    def test_order_page_says_that_the_webhook_has_died(self):
+        url = self.buy().url
+        self.assertContains(self.client.get(url), "the warehouse is being told")
+        alter(Job.objects.get(queue="webhooks"), state="dead", finished_at=timezone.now())
+        self.assertContains(self.client.get(url), "the warehouse could not be told")
+        Job.objects.filter(queue="webhooks").delete()
+        self.assertContains(self.client.get(url), "the warehouse could not be told")
 
     def test_invalid_quantity_creates_no_order(self):
         for quantity in ("", 0, -1, 100, "many"):

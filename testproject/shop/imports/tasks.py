@@ -1,37 +1,75 @@
-import csv
-import io
 import time
 from datetime import timedelta
 
+from django import forms
 from django.core.cache import cache
 from django.core.mail import mail_managers
 
-from django_nobroker import Batch, Rate, Snooze, task
+from django_nobroker import Batch, Limit, Rate, Reject, Snooze, task
 from django_nobroker.exceptions import MessageTimeout
 
 from . import directory
 from .models import Contact, Upload
+from .reading import BadFile, read_rows
+
+COLUMNS = ["email"]
+CHUNK_SIZE = 100
+CHUNKS_PER_TURN = 20
+
+
+class ContactForm(forms.Form):
+    email = forms.EmailField()
 
 
 def start_import(upload):
     with Batch(name="Import contacts", subject=upload) as batch:
         read_file.using(batch=batch).enqueue(upload.pk)
-        review.using(after=batch, subject=upload).enqueue(upload.pk)
+        result = review.using(after=batch, subject=upload).enqueue(upload.pk)
+        unblock_review.using(after_ended=batch).enqueue(upload.pk)
+        clean_up.using(after_ended=[batch, result]).enqueue(upload.pk)
 
 
-@task(takes_context=True, dead_on=(KeyError, UnicodeError, csv.Error))
+@task(takes_context=True)
 def read_file(context, upload_id):
     job, upload = context.job, Upload.objects.get(pk=upload_id)
-    file = io.TextIOWrapper(upload.file.open(), encoding="utf-8-sig", newline="")
-    with file, job.each(csv.DictReader(file, restval=""), 100, name="rows") as rows:
-        for row in rows:
-            contact = upload.contacts.create(email=row["email"])
-            enrich.using(batch=job.batch).enqueue(contact.pk)
+    importing = Upload.objects.filter(pk=upload_id, status=Upload.Status.IMPORTING)
+    try:
+        total = job.remember("count", lambda: sum(1 for row in read_rows(upload.file, COLUMNS)))
+    except BadFile as error:
+        importing.update(status=Upload.Status.REFUSED, report={"reason": str(error)})
+        return
+    # With a limit for each customer, customers take turns at the shared rate.
+    look_up = enrich.using(batch=job.batch, limit=Limit(2, key=f"lookups:{upload.owner_id}"))
+    with job.each(read_rows(upload.file, COLUMNS), CHUNK_SIZE, name="rows", total=total) as rows:
+        rows.state = {"imported": 0, "skipped": 0, "errors": []}
+        for number, chunk in enumerate(rows.chunks()):
+            if number == CHUNKS_PER_TURN:
+                raise Snooze(0)
+            if not importing.select_for_update().exists():
+                raise Reject("This import has ended. Upload the file again.")
+            for email in valid_emails(chunk, rows.state):
+                look_up.enqueue(upload.contacts.create(email=email).pk)
+    importing.update(report=rows.state)
+
+
+def valid_emails(chunk, report):
+    for number, row in chunk:
+        form = ContactForm(row)
+        if form.is_valid() and not row[None]:
+            report["imported"] += 1
+            yield form.cleaned_data["email"]
+            continue
+        report["skipped"] += 1
+        if len(report["errors"]) < 100:
+            reasons = [f"{name}: {errors[0]}" for name, errors in form.errors.items()]
+            report["errors"].append([number, " ".join(reasons) or "Too many cells."])
 
 
 @task(rate=Rate(10, per=1, key="directory"), max_attempts=3)
 def enrich(contact_id):
-    contact = Contact.objects.get(pk=contact_id)
+    contact = Contact.objects.filter(pk=contact_id).first()
+    if contact is None:
+        return
     try:
         contact.company = directory.find_company(contact.email)
     except directory.TooManyRequests as error:
@@ -46,6 +84,8 @@ def enrich(contact_id):
 @task(takes_context=True)
 def review(context, upload_id):
     job, upload = context.job, Upload.objects.get(pk=upload_id)
+    if upload.has_ended:
+        return
     job.step("report", send_report, upload)
     try:
         approved = job.receive("approval", timeout=timedelta(days=7))
@@ -59,10 +99,31 @@ def send_report(upload):
     found = upload.contacts.exclude(company="").count()
     text = f"Found the company of {found} of {upload.contacts.count()} contacts."
     upload.owner.email_user("Your import is ready", text)
-    mail_managers(f"Please review {upload}", text)
+    mail_managers(f"Please review {upload}", f"{text}\nDecide at {upload.get_absolute_url()}")
     set_status(upload, Upload.Status.REVIEW)
 
 
 def set_status(upload, status):
     upload.status = status
     upload.save(update_fields=["status"])
+
+
+@task
+def unblock_review(upload_id):
+    """Go on without the lookups that have died, but not without the rest of the file."""
+    upload = Upload.objects.get(pk=upload_id)
+    for batch in Batch.about(upload):
+        if "imported" in upload.report:
+            batch.skip()
+        else:
+            batch.cancel()
+
+
+@task(atomic=True)
+def clean_up(upload_id):
+    """Remove the contacts of an import whose jobs have ended without a decision."""
+    upload = Upload.objects.select_for_update().get(pk=upload_id)
+    if not upload.has_ended:
+        set_status(upload, Upload.Status.STOPPED)
+    if upload.status in (Upload.Status.CANCELLED, Upload.Status.STOPPED):
+        upload.contacts.all().delete()
