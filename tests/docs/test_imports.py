@@ -197,6 +197,22 @@ for ending in ("cancel", "die"):
         refusal = "Reject: This import has ended. Upload the file again."
         self.assertEqual(outcomes, [[100, "stopped", 0, refusal]] * 2)
 
+    def test_restart_before_the_clean_up_repeats_no_row(self):
+        self.begin(SMALL_CHUNKS)
+        outcome = self.script("""
+from django.core.management import call_command
+
+Job.objects.all().delete()
+uploaded = upload(numbered(150))
+call_command("nobroker_work", "--burst", "--max-jobs", "1")
+jobs = Job.objects.about(uploaded)
+jobs.cancel()
+call_command("nobroker", "retry", str(jobs.get().pk), "--restart", "--yes")
+run_due()
+result = status(uploaded)["status"], Contact.objects.count()
+""")
+        self.assertEqual(outcome, ["done", 150])
+
     def test_small_import_does_not_wait_for_a_large_one(self):
         self.begin(SMALL_CHUNKS)
         self.work(PRELUDE + "upload(numbered(250))\nupload(numbered(1), 'bob')")

@@ -47,6 +47,8 @@ def read_file(context, upload_id):
                 raise Snooze(0)
             if not importing.select_for_update().exists():
                 raise Reject("This import has ended. Upload the file again.")
+            if not rows.state["imported"]:  # A restart may have left rows behind.
+                upload.contacts.all().delete()
             for email in valid_emails(chunk, rows.state):
                 look_up.enqueue(upload.contacts.create(email=email).pk)
     importing.update(report=rows.state)
