@@ -98,6 +98,7 @@ def cleanups() -> tuple[Cleanup, ...]:
         Cleanup(_PruneLogs(), "deleting old logs", every=10.0, is_optional=True),
         Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
         Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
+        Cleanup(transitions.pauses.forget_ended, "deleting ended pauses", every=10.0),
         Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),
         Cleanup(forget_minutes, "deleting old counts", every=60.0, is_optional=True),
     )

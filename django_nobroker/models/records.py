@@ -60,12 +60,23 @@ class Attempt(PinnedModel):
         return f"attempt {self.number} of job {self.job_id}: {self.error_class}"
 
 
+class _CurrentPauses(models.Manager["QueueControl"]):
+    def get_queryset(self) -> models.QuerySet[QueueControl]:
+        return super().get_queryset().filter(Q(paused_until=None) | Q(paused_until__gt=Now()))
+
+
 class QueueControl(PinnedModel):
     """A paused queue: it accepts jobs, and no worker leases them."""
 
     queue = KeyField(max_length=QUEUE_LENGTH, primary_key=True)
     paused_by = KeyField(max_length=KEY_LENGTH, db_default="", blank=True)
     paused_at = UTCDateTimeField(db_default=Now())
+    # None if the pause lasts until the queue is resumed.
+    paused_until = UTCDateTimeField(null=True, blank=True)
+
+    objects = _CurrentPauses()
+    # Includes the pauses that have ended, until a worker deletes them.
+    stored = models.Manager["QueueControl"]()
 
     class Meta:
         db_table = "nobroker_queue"

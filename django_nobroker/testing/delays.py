@@ -16,9 +16,11 @@ from ..models import (
     Job,
     JobQuerySet,
     KeyControl,
+    QueueControl,
     State,
     Step,
 )
+from ..transitions.gates.controls import queue_changed
 from ..worker import WorkerOptions
 
 # Jobs that are due within this time of each other become due together.
@@ -26,7 +28,7 @@ TOGETHER = timedelta(seconds=0.5)
 
 
 class Delays:
-    """Makes delayed jobs due and ends the timed pauses of keys, the earliest first."""
+    """Makes delayed jobs due and ends the timed pauses, the earliest first."""
 
     def __init__(
         self, alias: str, options: WorkerOptions, limit: int, *, delays: bool, timeouts: bool
@@ -44,6 +46,8 @@ class Delays:
         keys = KeyControl.objects.using(alias)
         pauses = keys.filter(paused_until__gt=Now(), paused_until__lt=BLOCKED_TIME)
         self._pauses = pauses if delays else pauses.none()
+        queues = QueueControl.stored.using(alias).exclude(paused_until=None)
+        self._queue_pauses = queues if delays else queues.none()
         self._ended_pauses = keys.filter(paused_until__lte=Now())
         # The due jobs and the ended pauses that a worker has already seen.
         self._seen_due: set[tuple[int, datetime]] = set()
@@ -66,6 +70,9 @@ class Delays:
             return False
         for gate in self._pauses.filter(paused_until__lte=until).values_list("pk", flat=True):
             transitions.resume_key(self._all.db, gate)
+        for pause in self._queue_pauses.filter(paused_until__lte=until):
+            pause.delete(using=self._all.db)
+            queue_changed(self._all.db, pause.queue)
         is_next = Q(available_at__lte=until) | Q(
             available_at__range=(BLOCKED_TIME, until + BLOCKED_OFFSET)
         )
@@ -111,5 +118,6 @@ class Delays:
         jobs = delayed.order_by("available_at")
         heads = [jobs.first(), jobs.filter(available_at__gte=BLOCKED_TIME).first()]
         times = [job.due_at for job in heads if job is not None]
-        times += filter(None, self._pauses.aggregate(Min("paused_until")).values())
+        for pauses in (self._pauses, self._queue_pauses):
+            times += filter(None, pauses.aggregate(Min("paused_until")).values())
         return min(times) + TOGETHER if times else None

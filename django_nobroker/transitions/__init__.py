@@ -5,7 +5,7 @@ delete it. Each write names the state or fence that the row must still have, so 
 writes one wins and the other changes nothing.
 """
 
-from . import batches, periodic, settle, steps
+from . import batches, pauses, periodic, settle, steps
 from .corrections import SEEN, correct
 from .dependants import skip
 from .enqueue import enqueue, enqueue_many, enqueue_text, enqueue_texts, load_times
@@ -21,15 +21,14 @@ from .operate import (
     delete,
     delete_as_models,
     edit,
-    pause,
     requeue,
     reschedule,
     restart,
-    resume,
     run_now,
     set_progress,
     withdraw,
 )
+from .pauses import pause, resume
 from .reruns import rerun
 from .retention import prune
 from .sweep import (
@@ -79,6 +78,7 @@ __all__ = [
     "pause",
     "pause_key",
     "pause_task",
+    "pauses",
     "periodic",
     "prune",
     "queues_with_expired",

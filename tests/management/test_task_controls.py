@@ -47,7 +47,7 @@ class TaskControlTests(VerbCase):
         for *args, message in (
             ("pause", "Give either"),
             ("resume", "default", "--task", TASK, "Give either"),
-            ("pause", "default", "--for", 5, "--for requires --task"),
+            ("pause", "default", "--for", 0, "length of a pause"),
             ("pause", "default", TASK, f"nobroker pause --task {TASK}"),
             ("pause", "--task", "add", "full name"),
             ("resume", "--task", f"{TASK}d", "does not define it"),

@@ -41,6 +41,7 @@ def of_queues(facts: Facts) -> Iterator[Finding]:
     for queue, control in sorted(facts.controls.items()):
         finding = waiting_in(facts, queue, Kind.PAUSED_QUEUE)
         finding.since, finding.figures["by"] = control.paused_at, control.paused_by
+        finding.figures["until"] = _end(control.paused_until)
         yield finding
 
 
