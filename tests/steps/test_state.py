@@ -186,8 +186,10 @@ class TrialTests(LoopCase):
             work(handler)
 
         self.assertEqual(self.runs(run, [1]), 1)
-        with self.settings(DEBUG=True):
-            self.assertEqual(self.runs(run, [1]), 2)
+        # A project may take DEBUG from the environment as it is.
+        for debug, runs in ((True, 2), ("1", 2), (None, 1)):
+            with self.subTest(debug), self.settings(DEBUG=debug):
+                self.assertEqual(self.runs(run, [1]), runs)
 
     @skipUnless(SUPPORTED, "needs a tasks framework")
     @override_settings(TASKS=IMMEDIATE)
