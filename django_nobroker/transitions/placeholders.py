@@ -19,10 +19,9 @@ from .gates.keys import Keys, fitted
 class Placeholders(Keys):
     """Reads the arguments of one task's jobs, or of one queue's payload jobs."""
 
-    def __init__(self, columns: Mapping[str, Any]) -> None:
-        super().__init__(columns)
-        # Nothing in the filled text would say that a part of it is secret.
-        self._hashes_all = True
+    def _hidden(self, field_name: str, value: Any) -> bool:
+        # A hash would keep lookups from finding the job. Pages mask the secrets that a key repeats.
+        return False
 
     def job_id(self, template: Template, text: str) -> str:
         """Return the key of the job with this payload. Braces that name no argument stay text."""

@@ -10,6 +10,7 @@ from django.test import TestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
+from django_nobroker.output.texts import JobTexts
 from django_nobroker.tasks import SUPPORTED
 from tests.support.commands import as_json
 from tests.support.dialects import needs_own_sql
@@ -83,9 +84,10 @@ class JobIdTests(TestCase):
             mail.using(job_id="{user_id}").enqueue(value)
         self.assertEqual(Job.objects.count(), 4)
 
-    def test_secret_is_not_stored_in_the_key_or_the_subject(self):
-        mail.using(job_id="{api_key}", subject="{api_key}").enqueue(1, api_key="made-up")
-        self.assertNotIn("made-up", str(stored("job_id") + stored("subject")))
+    def test_secret_in_a_key_is_found_by_its_value_and_shown_masked(self):
+        mail.using(job_id="{api_key}", subject="{api_key}").enqueue(1, api_key="made-up-key")
+        job = Job.objects.about("made-up-key").get(job_id="made-up-key")
+        self.assertNotIn("made-up-key", f"{job} {JobTexts(job).hide(job.subject)}")
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")

@@ -17,7 +17,7 @@ from django_nobroker.management.selecting import (
     whole_batch,
 )
 from django_nobroker.management.undoing import Cancellation
-from django_nobroker.models import UNFINISHED, Batch
+from django_nobroker.models import UNFINISHED
 from django_nobroker.transitions import termination
 
 
@@ -55,7 +55,7 @@ class Command(Verb):
                 "Cancel the batch {} and all jobs that join it or need it to succeed? Jobs that "
                 "wait with after_ended will run."
             )
-            change = partial(cancellation.timed, Batch.cancel, terminate=terminate)
+            change = partial(cancellation.timed, transitions.batches.cancel, terminate=terminate)
             change_batch(self, batch, change, question, "cancelled")
             return
         jobs = chosen_jobs(self, alias, options, state=options["state"])

@@ -60,12 +60,18 @@ class Keys(Formatter):
 
     def get_field(self, field_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         value, used = super().get_field(field_name, args, kwargs)
+        if self._hidden(field_name, value):
+            return _digest(value), used
+        return _canonical(value) if isinstance(value, dict | list | tuple) else value, used
+
+    def _hidden(self, field_name: str, value: Any) -> bool:
+        """Return whether a value is replaced by its hash. Note the secrets in one that isn't."""
         secret_keys = conf.current().naming_keys
         if secrets := masks.secrets_in({field_name: value}, secret_keys):
             if self._hashes_all or _has_listed_key({field_name: value}, secret_keys):
-                return _digest(value), used
+                return True
             self._secrets += secrets
-        return _canonical(value) if isinstance(value, dict | list | tuple) else value, used
+        return False
 
     def _fill(self, key: str, arguments: Mapping[str, Any]) -> str:
         try:
