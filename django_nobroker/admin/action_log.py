@@ -25,20 +25,19 @@ from ..reports.gates import Gate
 from ..tasks.databases import job_databases
 from ..values.keys import whole_number_in
 from . import databases
-from .journal import as_written, masked_name, without_values
+from .journal import MOST_READ, as_written, masked_name, without_values
 from .pages import sees_secrets
 
 if TYPE_CHECKING:
     from .detail.job_page import JobPage
 
 LOGGED = (Job, BatchRecord, QueueControl, Schedule)
-# Maximum entries read, and lines shown, per page.
-MOST_READ = 10_000
+# Maximum lines shown per page.
 LINES = 100
 # A bulk action's line names up to N jobs.
 NAMED = 3
-# Maximum gap between two entries of the same action.
-MAX_GAP = timedelta(minutes=1)
+# The entries of one action have the same time. Up to 0.18, they were microseconds apart.
+MAX_GAP = timedelta(milliseconds=1)
 COLUMNS = (
     "pk",
     "action_time",
@@ -84,7 +83,7 @@ class Line:
 
     def merge(self, entry: LogEntry) -> bool:
         """Return whether an older entry belongs to the same action, and count it if it does."""
-        if _kind(entry) != _kind(self.entry) or self.since - entry.action_time > MAX_GAP:
+        if _kind(entry) != _kind(self.entry) or abs(self.since - entry.action_time) > MAX_GAP:
             return False
         self.count += 1
         self.oldest, self.since = entry.pk, entry.action_time

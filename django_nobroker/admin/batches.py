@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
@@ -18,13 +19,15 @@ from django.utils.text import format_lazy
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from .. import transitions
 from ..models import Batch, BatchRecord, State
 from ..models.batches import is_batch_id
 from ..reports import batches, figures
 from ..reports.access import may
 from ..reports.batches import BatchSummary
 from ..reports.jobs.graph import Graph, JobNode, Rest
-from . import databases, journal
+from ..transitions.dependants import gates_of
+from . import databases, dependants, journal
 from .display import graphs
 from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation
 from .pages import BaseAdmin, choose_again, sees_secrets
@@ -32,7 +35,11 @@ from .subjects import subject_url
 
 PAGE_SIZE = 25
 # The job list's filter for each state of a member.
-FILTERS = {"leased": "running", "skipped": "cancelled"}
+FILTERS = {
+    "leased": "running",
+    "skipped": "cancelled&skipped=yes",
+    "cancelled": "cancelled&skipped=no",
+}
 
 
 CLEAN_UPS_RUN = _("Jobs that only wait for it to end, such as a clean-up, will run.")
@@ -94,7 +101,7 @@ ACTIONS = (
     BatchAction(
         "cancel",
         CANCEL,
-        Batch.cancel,
+        transitions.batches.cancel,
         _("Cancel"),
         _("Cancel this batch and the jobs that need it to succeed?"),
         format_lazy("{} {}", CANCEL.explanation, CLEAN_UPS_RUN),
@@ -104,7 +111,7 @@ ACTIONS = (
     BatchAction(
         "terminate",
         TERMINATE,
-        lambda batch: batch.cancel(terminate=True),
+        partial(transitions.batches.cancel, terminate=True),
         TERMINATE.label,
         _("Cancel this batch and the jobs that need it, and stop those that are running?"),
         format_lazy("{} {}", TERMINATE.explanation, CLEAN_UPS_RUN),
@@ -155,6 +162,7 @@ class BatchAdmin(BaseAdmin):
         context = {
             "title": gettext("Batches"),
             "rows": [self._row(request, batch) for batch in shown],
+            "cancelled": batches.cancelled(alias, [batch.id for batch in shown]),
             "search": search,
             "older": urlencode(older),
         }
@@ -179,6 +187,7 @@ class BatchAdmin(BaseAdmin):
         context = {
             "title": batch.title,
             "original": record,
+            "cancelled": batches.cancelled(databases.current(), [batch.id]),
             "row": self._row(request, batch, _dependants_states(graph)),
             "graph": graphs.drawing(self, graph),
         }
@@ -198,7 +207,7 @@ class BatchAdmin(BaseAdmin):
         if "confirmed" not in request.POST:
             return self._ask(request, record, chosen, back)
         if count := chosen.run(self._batch(object_id)):
-            done = figures.counted(chosen.like.done, count)
+            done = chosen.like.result(databases.current(), (), count)
             journal.record(request, [(record, f"{chosen.label}. {done}")])
             messages.success(request, done)
         else:
@@ -212,12 +221,19 @@ class BatchAdmin(BaseAdmin):
         [batch] = batches.summarize(
             databases.current(), [record], with_secrets=sees_secrets(request)
         )
-        retries_cancelled = State.CANCELLED in action.for_members
+        jobs, gates = self._batch(record.pk).jobs, gates_of(self._batch(record.pk))
+        cautions = []
+        if action.like is TERMINATE or State.CANCELLED in action.for_members:
+            cautions.append(action.like.note(jobs))
+        if action.like is RETRY:
+            cautions.append(dependants.will_revive(dependants.revived(jobs.db, gates)))
+        elif action.like.dooms:
+            cautions.append(dependants.will_cancel(dependants.doomed(jobs, gates)))
         context = {
             "title": batch.title,
             "question": action.question,
             "summary": batches.describe(batch.counts),
-            "caution": action.like.note(self._batch(record.pk).jobs) if retries_cancelled else "",
+            "caution": " ".join(filter(None, cautions)),
             "explanation": action.explanation,
             "loses": action.like.loses,
             "fields": [(name, "yes") for name in ("confirmed", *{"from_list"} & {*request.POST})],
@@ -229,7 +245,7 @@ class BatchAdmin(BaseAdmin):
         return Batch(pk, using=databases.current())
 
     def _row(
-        self, request: HttpRequest, batch: BatchSummary, dependants: set[str] | None = None
+        self, request: HttpRequest, batch: BatchSummary, below: set[str] | None = None
     ) -> dict[str, Any]:
         """Return what the templates show of a batch. Only its own page knows its dependants."""
         jobs = f"{self.address('changelist', model='job')}?batch={batch.id}"
@@ -253,16 +269,16 @@ class BatchAdmin(BaseAdmin):
             "actions": [
                 (action, self.address("act", batch.id, action.name))
                 for action in ACTIONS
-                if may(request, action.like.permission) and _applies(action, batch, dependants)
+                if may(request, action.like.permission) and _applies(action, batch, below)
             ],
         }
 
 
-def _applies(action: BatchAction, batch: BatchSummary, dependants: set[str] | None) -> bool:
-    if dependants is None and not action.is_in_list:
+def _applies(action: BatchAction, batch: BatchSummary, below: set[str] | None) -> bool:
+    if below is None and not action.is_in_list:
         return False
     return any(batch.counts[state] for state in action.for_members) or any(
-        state in (dependants or ()) for state in action.for_dependants
+        state in (below or ()) for state in action.for_dependants
     )
 
 

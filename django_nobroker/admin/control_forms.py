@@ -1,13 +1,18 @@
-"""Reads the buttons that pause, resume and resize a key or a task."""
+"""Reads the buttons that pause, resume and resize a queue, a key or a task."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from django import forms
+from django.contrib import messages
+from django.core.exceptions import ValidationError
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
+from ..exceptions import QueueError
 from ..reports import figures
 
 
@@ -36,9 +41,25 @@ def parse(request: HttpRequest, count_action: str) -> Control:
     """
     control = Control(request.POST.get("action", ""), request.user.get_username())
     if control.action == "pause":
-        seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
-        return control._replace(seconds=seconds)
+        return pause(request)
     if control.action == count_action:
         count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
         return control._replace(slots=count)
     return control
+
+
+def pause(request: HttpRequest) -> Control:
+    """Return the posted pause, or raise ValidationError."""
+    seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
+    return Control("pause", request.user.get_username(), seconds)
+
+
+@contextmanager
+def reporting_refusals(request: HttpRequest) -> Iterator[None]:
+    """Show the error of a control that is invalid or outdated, instead of raising it."""
+    try:
+        yield
+    except QueueError as error:
+        messages.error(request, str(error))
+    except ValidationError as error:
+        messages.error(request, " ".join([_("Nothing was done."), *error.messages]))

@@ -6,21 +6,19 @@ from itertools import chain
 from typing import Any
 
 from django.contrib import messages
-from django.core.exceptions import ValidationError
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
 from .. import transitions
-from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, Ticket
 from ..models.tickets import is_task_key, task_of_gate
 from ..reports import batches, figures, gates
 from ..reports.access import may
 from ..transitions.gates.controls import stored
 from ..transitions.gates.task_controls import known_gates
-from . import control_forms, databases, journal, task_controls
+from . import control_forms, databases, journal, staleness, task_controls
 from .changelist.lists import JobListAdmin
 from .display import cells
 from .pages import BaseAdmin
@@ -68,6 +66,7 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
         return redirect(task_controls.address(pages, task_of_gate(name)))
     if request.method == "POST":
         return _control(pages, request, name)
+    seen = staleness.Controls(databases.current()).of_key(gates.Gate(name).shown)
     gate = gates.described(databases.current(), [name])[name]
     holding = [*gates.CLOSING, Ticket.State.CANCELLED, Ticket.State.DONE]
     states = [state for state in holding if gate.counts[state]]
@@ -76,6 +75,7 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
     context = {
         "title": f"{gate.label}: {batch or gate.key}",
         **_figures(gate),
+        "seen": seen,
         "may_pause": gate.has_slots and may(request, "pause_key"),
         "may_resize": gate.has_slots and may(request, "resize_key"),
         "is_stuck": gate.counts["dead"] and gates.dead_blockers(databases.current(), 1, gate=name),
@@ -130,15 +130,14 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
     """Pause, resume or resize a key, and log that."""
     action = request.POST.get("action", "")
     pages.check_access(request, "pause_key" if action in ("pause", "resume") else "resize_key")
-    try:
+    key = gates.Gate(name).shown
+    with control_forms.reporting_refusals(request):
+        staleness.refuse_if_changed(
+            request, key, staleness.Controls(databases.current()).of_key(key)
+        )
         with transaction.atomic(using=databases.current()):
             if done := _apply(control_forms.parse(request, "set"), name):
-                journal.record(request, [(KeyControl(gate=gates.Gate(name).shown), done)])
-    except QueueError as error:
-        messages.error(request, str(error))
-    except ValidationError as error:
-        messages.error(request, " ".join([_("Nothing was done."), *error.messages]))
-    else:
+                journal.record(request, [(KeyControl(gate=key), done)])
         if done:
             messages.success(request, done)
         else:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from typing import Any, cast
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import DatabaseError, router, transaction
-from django.db.models import Model
+from django.db.models import Model, Subquery
 from django.db.models.lookups import LessThanOrEqual
 from django.http import HttpRequest
+from django.utils import timezone
 
 from .. import conf, sql
 from ..models.job import SEARCHED_FOR_KEY, Job, JobQuerySet
@@ -20,6 +22,8 @@ from ..values.redaction import Redactor, hide_generated
 from . import databases
 
 CHUNK = 500
+# A page reads up to this many of the newest entries.
+MOST_READ = 10_000
 # MySQL/MariaDB error code for a character outside the column's character set. Unlike ours, Django's
 # tables may use utf8mb3 (no emoji) or an older set.
 CANNOT_STORE = 1366
@@ -40,6 +44,7 @@ def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int
     prefix = databases.prefix()
     _write(
         LogEntry(
+            action_time=time_of(request),
             user_id=cast(Any, request.user.pk),
             content_type=ContentType.objects.get_for_model(one),
             object_id=f"{prefix}{one.pk}",
@@ -49,6 +54,23 @@ def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int
         )
         for one, message in done
     )
+
+
+def time_of(request: HttpRequest, begun: datetime | None = None) -> datetime:
+    """Return the time that all entries of an action share. A later step passes the first one's."""
+    return cast(datetime, request.__dict__.setdefault("_nobroker_time", begun or timezone.now()))
+
+
+def changes_of(job: Job, most: int) -> list[LogEntry]:
+    """Return the newest entries about a job, with their users."""
+    newest = LogEntry.objects.order_by("-pk").values("pk")[:1]
+    entries = LogEntry.objects.filter(
+        # No index finds an object's entries.
+        pk__gt=Subquery(newest) - MOST_READ,
+        content_type=ContentType.objects.get_for_model(Job),
+        object_id=f"{databases.prefix()}{job.pk}",
+    )
+    return list(entries.select_related("user").order_by("-pk")[:most])
 
 
 def keyed_jobs(jobs: JobQuerySet) -> dict[int, Job]:

@@ -1,4 +1,4 @@
-"""The bar above every page: the states with their counts, and the pages without a model.
+"""The bar above every page: the states with their counts, and the other pages.
 
 A count comes from the ModelAdmin that its link opens, so it follows a project's own
 `get_queryset()` and `has_view_permission()`.
@@ -15,11 +15,11 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 
-from ..models import DeadLetter, Job, State
+from ..models import DeadLetter, Job, KeyControl, QueueControl, State, WorkerProcess
 from ..reports.figures import number
 from ..reports.jobs import counts
 from ..reports.jobs.counts import JobCount
-from ..reports.jobs.states import DUE, FAILING, Status
+from ..reports.jobs.states import UNTRIED, Status
 
 # The tab of each page, and of each value of the state filter that isn't a tab's own name.
 _PAGES = {
@@ -31,8 +31,14 @@ _PAGES = {
     "job_overview": "overview",
     "joboverview_changelist": "overview",
     "job_log": "log",
+    "queuecontrol_changelist": "queuecontrol",
+    "queuecontrol_change": "queuecontrol",
+    "keycontrol_changelist": "keycontrol",
+    "job_gates": "keycontrol",
+    "job_gate": "keycontrol",
+    "workerprocess_changelist": "workerprocess",
 }
-_FILTERS = {DUE: "ready", "ready": "", "leased": "running", FAILING: "retrying"}
+_FILTERS = {UNTRIED: "ready", "ready": "", "leased": "running"}
 
 
 class Tab(NamedTuple):
@@ -79,7 +85,10 @@ class Bar:
             self.visible(DeadLetter, "deadletter_groups"),
         )
         listing, found, tabs = self._url("job_changelist"), {}, []
-        urls = {Status.READY: f"{listing}?state={DUE}", Status.RETRYING: self._url("job_failing")}
+        urls = {
+            Status.READY: f"{listing}?state={UNTRIED}",
+            Status.RETRYING: self._url("job_failing"),
+        }
         if jobs is not None:
             tabs.append(Tab("all", _("All jobs"), listing))
             found = counts.waiting(jobs)
@@ -97,11 +106,21 @@ class Bar:
 
     @cached_property
     def pages(self) -> list[Tab]:
-        """The pages that the admin's sidebar doesn't list."""
+        """The other pages that this user may view."""
         if self.visible(Job, "job_tasks") is None:
             return []
+        lists = [
+            (QueueControl, "queuecontrol", _("Queues")),
+            (KeyControl, "keycontrol", _("Keys")),
+            (WorkerProcess, "workerprocess", _("Workers")),
+        ]
         return [
             Tab("tasks", _("Tasks"), self._url("job_tasks")),
+            *(
+                Tab(name, label, self._url(f"{name}_changelist"))
+                for model, name, label in lists
+                if self.visible(model, f"{name}_changelist") is not None
+            ),
             Tab("log", _("Activity log"), self._url("job_log")),
         ]
 

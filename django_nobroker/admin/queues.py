@@ -20,7 +20,7 @@ from ..models import KEY_LENGTH, KeyControl, QueueControl
 from ..reports import figures, health
 from ..reports.access import may
 from ..reports.statistics import activity, periods, stats
-from . import databases, journal
+from . import control_forms, databases, journal, staleness
 from .display.queue_rows import QueueRow, charted
 from .findings import rows
 from .pages import BaseAdmin, choose_again
@@ -100,27 +100,12 @@ class QueueControlAdmin(BaseAdmin):
         return self._show(request, "queue", context | (extra_context or {}))
 
     def pause_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Pause a queue, unless it is already paused."""
-        name, alias = self._authorized_name(request, object_id), databases.current()
-        with transaction.atomic(using=alias):
-            done = transitions.pause(alias, name, by=request.user.get_username()[:KEY_LENGTH])
-            if done:
-                self._log(request, name, _("Paused."))
-        text = _(
-            "The queue %(name)s is paused. Running jobs will finish, and all others will wait "
-            "until it is resumed."
-        )
-        return self._back(request, name, done, text, _("The queue %(name)s is already paused."))
+        """Pause a queue, or change the end of its pause."""
+        return self._control(request, object_id, _pause)
 
     def resume_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Resume a paused queue."""
-        name, alias = self._authorized_name(request, object_id), databases.current()
-        with transaction.atomic(using=alias):
-            done = transitions.resume(alias, name)
-            if done:
-                self._log(request, name, _("Resumed."))
-        text = _("The queue %(name)s was resumed.")
-        return self._back(request, name, done, text, _("The queue %(name)s is not paused."))
+        return self._control(request, object_id, _resume)
 
     def _by_post(self, view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
         def by_post(request: HttpRequest, object_id: str) -> HttpResponse:
@@ -130,27 +115,23 @@ class QueueControlAdmin(BaseAdmin):
 
         return by_post
 
-    def _authorized_name(self, request: HttpRequest, object_id: str) -> str:
-        self.check_access(request, "pause_queue")
-        return self._named(object_id)
-
     def _named(self, object_id: str) -> str:
         try:
             return conf.checked_queue_name(unquote(object_id))
         except QueueError as error:
             raise Http404(_("There is no such queue.")) from error
 
-    def _log(self, request: HttpRequest, name: str, what: str) -> None:
-        journal.record(request, [(QueueControl(queue=name), what)])
-
-    def _back(
-        self, request: HttpRequest, name: str, is_done: bool, done: str, not_done: str
+    def _control(
+        self, request: HttpRequest, object_id: str, apply: Callable[[HttpRequest, str], str]
     ) -> HttpResponse:
-        """Report the result, and redirect to the page that the button was on."""
-        if is_done:
-            messages.success(request, done % {"name": name})
-        else:
-            messages.info(request, not_done % {"name": name})
+        """Change a queue and log that. Then redirect to the page that the button was on."""
+        self.check_access(request, "pause_queue")
+        name, alias = self._named(object_id), databases.current()
+        with control_forms.reporting_refusals(request):
+            staleness.refuse_if_changed(request, name, staleness.Controls(alias).of_queue(name))
+            with transaction.atomic(using=alias):
+                if done := apply(request, name):
+                    journal.record(request, [(QueueControl(queue=name), done)])
         if "from_list" in request.POST:
             return redirect(self.address("changelist"))
         return redirect(self.address("change", quote(name)))
@@ -164,3 +145,31 @@ class QueueControlAdmin(BaseAdmin):
             "recent_minutes": stats.RECENT_MINUTES,
         }
         return self.render(request, template, {**given, **context})
+
+
+def _pause(request: HttpRequest, name: str) -> str:
+    """Tell the user the result. Return what was done, for the log, or "" if nothing was."""
+    alias, asked = databases.current(), control_forms.pause(request)
+    was_endless = QueueControl.objects.using(alias).filter(queue=name, paused_until=None)
+    if asked.seconds is None and was_endless.exists():
+        messages.info(request, _("The queue %(name)s is already paused.") % {"name": name})
+        return ""
+    transitions.pause(alias, name, asked.seconds, by=asked.by[:KEY_LENGTH])
+    if asked.seconds is None:
+        text = _(
+            "The queue %(name)s is paused. Running jobs will finish, and all others will wait "
+            "until it is resumed."
+        )
+    else:
+        text = _("The queue %(name)s is paused for %(length)s. Running jobs will finish.")
+    messages.success(request, text % {"name": name, "length": figures.duration(asked.seconds)})
+    return asked.paused_message
+
+
+def _resume(request: HttpRequest, name: str) -> str:
+    """Like `_pause`."""
+    if not transitions.resume(databases.current(), name):
+        messages.info(request, _("The queue %(name)s is not paused.") % {"name": name})
+        return ""
+    messages.success(request, _("The queue %(name)s was resumed.") % {"name": name})
+    return _("Resumed.")

@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import Any, Protocol, runtime_checkable
 
 from django.apps import apps
+from django.contrib import messages
 from django.contrib.admin.utils import quote, unquote
 from django.db import Error
 from django.http import HttpRequest
@@ -80,6 +81,9 @@ def for_each_database(pages: Pages, urls: list[Any]) -> list[Any]:
 def _in_database(pages: Pages, view: View) -> View:
     @wraps(view)
     def wrapper(request: HttpRequest, *args: Any, database: str = "", **kwargs: Any) -> Any:
+        if request.method == "POST" and not pages.admin_site.has_permission(request):
+            # The login page shows this. After it, the browser returns without the action.
+            messages.warning(request, _("Nothing was done because your login had expired."))
         if not database and len(job_databases()) == 1:
             response = view(request, *args, **kwargs)
             _frame(pages, request, response, "frame")

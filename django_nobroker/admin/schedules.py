@@ -6,15 +6,19 @@ Those defined in settings can only be paused and run. Others can also be added, 
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.conf import settings
 from django.contrib import admin, messages
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import ADDITION, DELETION
 from django.contrib.admin.utils import quote, unquote
 from django.db import DatabaseError, transaction
 from django.http import Http404, HttpRequest, HttpResponse
+from django.utils import timezone
+from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
@@ -40,7 +44,7 @@ from ..values.recurrence import (
     checked_timezone,
     step_warning,
 )
-from . import databases, journal
+from . import control_forms, databases, journal, staleness
 from .display import cells
 from .pages import REPEATS_SECRET, BaseAdmin, sees_secrets
 
@@ -201,7 +205,25 @@ class ScheduleForm(_Form):
             self.add_error("task", str(error))
         self._refuse_ignored(given)
         terms = {**DEFAULTS, **chosen, **self.terms}
+        self._refuse_idle(given, terms["queue"])
         return {**given, "queue": terms["queue"], "priority": terms["priority"]}
+
+    def _refuse_idle(self, given: dict[str, Any], queue: str) -> None:
+        # One that already exists may be run by a worker with an explicit handler.
+        is_as_stored = self.instance.pk and (self.instance.task, self.instance.queue) == ("", queue)
+        if given.get("task") == "" and conf.current().lacks_handler(queue) and not is_as_stored:
+            text = _("Enter a task, because the queue %s has no HANDLER setting to run its jobs.")
+            self.add_error("task", text % queue)
+
+    @cached_property
+    def changed_data(self) -> list[str]:
+        """The changed fields. A browser changes the payload's line breaks, which don't count."""
+        lines = [
+            str(texts.get("payload_text", "")).strip().splitlines()
+            for texts in (self.data, self.initial)
+        ]
+        same = "payload_text" if lines[0] == lines[1] else ""
+        return [name for name in super().changed_data if name != same]
 
     def _refuse_ignored(self, given: dict[str, Any]) -> None:
         # A task that has an error of its own is no longer in `given`.
@@ -240,6 +262,7 @@ class ScheduleAdmin(BaseAdmin):
     """Lists periodic jobs with their next and last runs; edits those not in settings."""
 
     form = ScheduleForm
+    change_form_template = "admin/nobroker/schedule.html"
     styles = ("lists",)
     list_display = ("name", "work", "when", "next_slot", "last_run", "skips")
     ordering = ("name",)
@@ -264,11 +287,27 @@ class ScheduleAdmin(BaseAdmin):
             found.needs_unmask = not sees_secrets(request) and JobTexts(found).repeats_secret
         return found
 
-    def render_change_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        """Say why the form is read-only, if that is because of a secret."""
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        """Add the buttons. Say why the form is read-only, if that is because of a secret."""
+        if schedule := kwargs.get("obj"):
+            context["buttons"] = self._buttons(request, schedule)
+            context["list_url"] = self.address("changelist")
         if getattr(kwargs.get("obj"), "needs_unmask", False) and may(request, "change_schedule"):
             messages.warning(request, REPEATS_SECRET)
-        return super().render_change_form(request, *args, **kwargs)
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    def _buttons(self, request: HttpRequest, schedule: Schedule) -> list[tuple[str, Any]]:
+        """Return the label and the fields of each of the list's actions that applies."""
+        brake = ("resume", _("Resume")) if schedule.paused_at else ("pause", _("Pause"))
+        buttons = [("run_now", _("Run now"), schedule.last_job), (*brake, schedule.paused_at)]
+        offered = self.get_actions(request)
+        return [
+            (label, [("action", name), (ACTION_CHECKBOX_NAME, schedule.pk), ("seen", str(seen))])
+            for name, label, seen in buttons
+            if name in offered
+        ]
 
     def history_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:
         """Show the history, escaping the name if the log's character set requires it."""
@@ -349,7 +388,8 @@ class ScheduleAdmin(BaseAdmin):
         journal.record(request, [(obj, json.dumps(message))], flag=ADDITION)
 
     def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
-        journal.record(request, [(obj, json.dumps(message))])
+        if message:
+            journal.record(request, [(obj, json.dumps(message))])
 
     def log_deletions(self, request: HttpRequest, queryset: Any) -> Any:
         journal.record(request, [(each, "") for each in queryset], flag=DELETION)
@@ -358,8 +398,11 @@ class ScheduleAdmin(BaseAdmin):
     def run_now(self, request: HttpRequest, queryset: Any) -> None:
         """Enqueue a job for each; their slots stay as they are."""
 
-        def run(alias: str, name: str) -> bool:
-            return periodic.run_now(alias, name) is not None
+        def check(locked: Schedule) -> None:
+            staleness.refuse_if_changed(request, locked.name, str(locked.last_job))
+
+        def run(alias: str, schedule: Schedule) -> bool:
+            return periodic.run_now(alias, schedule.name, check) is not None
 
         unfinished = _("Not enqueued, because the last job is unfinished")
         self._do(request, queryset, run, _("Enqueued"), unfinished)
@@ -369,15 +412,19 @@ class ScheduleAdmin(BaseAdmin):
         """Stop them until they are resumed."""
         user = request.user.get_username()[:KEY_LENGTH]
 
-        def pause(alias: str, name: str) -> bool:
-            return periodic.pause_schedule(alias, name, by=user)
+        def pause(alias: str, schedule: Schedule) -> bool:
+            return periodic.pause_schedule(alias, schedule.name, by=user)
 
         self._do(request, queryset, pause, _("Paused"), _("Already paused"))
 
     @admin.action(description=gettext_lazy("Resume"), permissions=["pause"])
     def resume(self, request: HttpRequest, queryset: Any) -> None:
         """Resume them from their next slots."""
-        resume = periodic.resume_schedule
+
+        def resume(alias: str, schedule: Schedule) -> bool:
+            staleness.refuse_if_changed(request, schedule.name, str(schedule.paused_at))
+            return periodic.resume_schedule(alias, schedule.name)
+
         self._do(request, queryset, resume, _("Resumed"), _("Not paused"))
 
     def _do(
@@ -388,11 +435,11 @@ class ScheduleAdmin(BaseAdmin):
         changed: list[str] = []
         left: list[str] = []
         for schedule in queryset:
-            with transaction.atomic(using=alias):
-                is_done = change(alias, schedule.name)
-                if is_done:
-                    journal.record(request, [(schedule, f"{done}.")])
-            (changed if is_done else left).append(schedule.name)
+            with control_forms.reporting_refusals(request):
+                with transaction.atomic(using=alias):
+                    if is_done := change(alias, schedule):
+                        journal.record(request, [(schedule, f"{done}.")])
+                (changed if is_done else left).append(schedule.name)
         if changed:
             messages.success(request, f"{done}: {', '.join(changed)}.")
         if left:
@@ -426,7 +473,9 @@ class ScheduleAdmin(BaseAdmin):
         if schedule.next_at is None:
             return _("Paused by %(who)s") % {"who": schedule.paused_by or "–"}
         moment = Moment(schedule.next_at, schedule.now)
-        shown = cells.two_lines(moment.away, moment.short_with_zone)
+        # Beside its cron expression, a time in another zone would look wrong.
+        with timezone.override(schedule.timezone) if schedule.cron else nullcontext():
+            shown = cells.two_lines(moment.away, moment.short_with_zone)
         if is_late(schedule):
             shown = format_html("<strong>{}</strong> {}", _("Overdue"), shown)
         return cells.labelled(_("next run"), shown)

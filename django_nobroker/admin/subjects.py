@@ -24,6 +24,7 @@ from ..reports.figures import moment
 from ..reports.jobs.states import status_of
 from ..tasks.databases import job_databases
 from ..values.keys import subject_of
+from .display import cells
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]
@@ -71,6 +72,7 @@ class RelatedJobsMixin(_Base):
         rows = [
             {
                 "job": job,
+                "work": cells.task_or_handler(job.task, job.queue),
                 "status": status_of(job, job.now),
                 "url": address(self.admin_site, Job, job.pk),
                 "enqueued": moment(job.created_at, job.now),

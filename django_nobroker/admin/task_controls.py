@@ -6,7 +6,6 @@ from typing import Any
 
 from django.contrib import messages
 from django.contrib.admin.utils import quote
-from django.core.exceptions import ValidationError
 from django.db import Error
 from django.db.models import Exists, OuterRef
 from django.http import Http404, HttpRequest, HttpResponse
@@ -22,7 +21,7 @@ from ..reports.access import may
 from ..tasks.databases import job_databases
 from ..transitions.gates.holding import task_gate
 from ..transitions.gates.task_controls import known_gates
-from . import control_forms, databases, journal
+from . import control_forms, databases, journal, staleness
 from .pages import BaseAdmin
 
 PERMISSION = "pause_key"
@@ -37,6 +36,7 @@ def context(request: HttpRequest, task: str, hold: task_controls.HeldTask | None
     """Return what a task's page needs for its controls."""
     return {
         "hold": hold,
+        "seen": staleness.of_hold(hold),
         "caveats": task_controls.caveats(databases.current(), task) if hold else [],
         "is_handler": task in conf.current().handlers,
         "may_hold": task_controls.can_hold(task) and may(request, PERMISSION),
@@ -46,9 +46,8 @@ def context(request: HttpRequest, task: str, hold: task_controls.HeldTask | None
 def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
     """Pause, throttle or resume a task, and log that."""
     pages.check_access(request, PERMISSION)
-    if not _is_known(task):
-        raise Http404(_("There is no such task."))
-    try:
+    check_known(task)
+    with control_forms.reporting_refusals(request):
         if not _sees_all_jobs(pages, request, task):
             raise QueueError(
                 _(
@@ -57,12 +56,9 @@ def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
                 )
             )
         asked = control_forms.parse(request, "throttle")
+        current = staleness.Controls(databases.current()).of_task(task)
+        staleness.refuse_if_changed(request, task, current)
         done = _apply(asked, databases.current(), task)
-    except QueueError as error:
-        messages.error(request, str(error))
-    except ValidationError as error:
-        messages.error(request, " ".join([_("Nothing was done."), *error.messages]))
-    else:
         if done := _apply_elsewhere(request, asked, task) or done:
             journal.record(request, [(KeyControl(gate=task_gate(task)), done)])
             messages.success(request, done)
@@ -71,16 +67,18 @@ def control(pages: BaseAdmin, request: HttpRequest, task: str) -> HttpResponse:
     return redirect(address(pages, task))
 
 
-def _is_known(task: str) -> bool:
-    """Return whether a name is that of a task. A URL must not make us import just any module."""
+def check_known(task: str) -> None:
+    """Raise Http404 for an unknown task. A URL must not make us import just any module."""
     alias = databases.current()
-    return task.isprintable() and bool(
+    is_known = task.isprintable() and (
         tasks.if_imported(task)
         or adapters.find(task)
         or known_gates(alias, task)
         or TaskTotal.objects.using(alias).filter(pk=TaskTotal.id_of(task)).exists()
         or Job.objects.using(alias).filter(task=task).exists()
     )
+    if not is_known:
+        raise Http404(_("There is no such task."))
 
 
 def _sees_all_jobs(pages: BaseAdmin, request: HttpRequest, task: str) -> bool:

@@ -16,12 +16,12 @@ from django.utils.translation import gettext_lazy
 from .. import conf
 from ..models import TaskTotal
 from ..reports.figures import duration, instant, moment, number, percent
-from ..reports.jobs.states import DUE, Status
+from ..reports.jobs.states import UNTRIED, Status
 from ..reports.statistics import periods, task_jobs, task_stats
 from ..reports.statistics.periods import Period
 from ..reports.statistics.task_jobs import JobCounts
 from ..reports.statistics.task_stats import TaskReport, TaskStats
-from ..reports.task_controls import HeldTask, held_tasks, hold_of
+from ..reports.task_controls import HeldTask, can_hold, held_tasks, hold_of
 from ..values.task_counts import TaskCounts
 from . import databases, task_controls
 from .changelist import scanning
@@ -59,15 +59,18 @@ def tasks_view(pages: JobListAdmin, request: HttpRequest, task: str | None) -> H
     pages.check_access(request)
     hidden = hidden_tasks(pages, request)
     if task and ("\0" in task or task in hidden):
-        raise Http404
+        raise Http404(_("There is no such task."))
     alias, period = databases.current(), request.GET.get("period", "")
     period = period if period in PERIODS else DEFAULT_PERIOD
     report = task_stats.report(alias, PERIODS[period].period, task)
     jobs = task_jobs.count(alias, scanning.scan_limit(request))
     held = held_tasks(alias)
-    names = [task] if task else sorted({*report.tasks, *jobs.tasks, *held} - hidden)
+    known = {*report.tasks, *jobs.tasks, *held}
+    names = [task] if task else sorted(known - hidden)
     page = _Page(pages, request, period, report, jobs, held)
     uncounted = task_stats.among_others(alias, names)
+    if task and task not in known | uncounted and can_hold(task):
+        task_controls.check_known(task)
     context: dict[str, Any] = {
         "title": _("Task %(name)s") % {"name": task} if task else _("Tasks"),
         "sheets": [
@@ -179,11 +182,12 @@ class _Page:
         if task == TaskTotal.OTHERS:
             return Figure(str(status.label), "–")
         count = self.jobs.tasks[task][status]
+        state = UNTRIED if status == Status.READY else status
         return Figure(
             str(status.label),
             number(count, or_more=status in self.jobs.capped),
             "admin:nobroker_job_changelist",
-            self._encoded(job_filters(task) | {"state": DUE if status == Status.READY else status}),
+            self._encoded(job_filters(task) | {"state": state}),
             is_bad=status == Status.DEAD and count > 0,
         )
 

@@ -157,11 +157,12 @@ def warn_of_unknown(verb: Verb, alias: str, *queues: str | None) -> None:
 
 def add_state(parser: ArgumentParser) -> None:
     """Add --state."""
+    listed = [states.DUE if one == states.UNTRIED else one for one in states.STATUS_FILTERS]
     parser.add_argument(
         "--state",
         choices=states.FILTERS,
         metavar="STATE",
-        help=f"Only jobs in this state: {', '.join(states.STATUS_FILTERS)}. Use 'ready' for all "
+        help=f"Only jobs in this state: {', '.join(listed)}. Use 'ready' for all "
         "waiting jobs, whether or not they are due, and 'awaiting' for those that wait for a "
         "message.",
     )

@@ -335,7 +335,8 @@ class KeyControl(PinnedModel):
         )
 
     def __str__(self) -> str:
-        return f"key {shown(self.gate)}"
+        is_task = is_task_key(self.gate)
+        return f"task {task_of_gate(self.gate)}" if is_task else f"key {shown(self.gate)}"
 
     @property
     def capacity(self) -> int | None:

@@ -7,14 +7,16 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
-from django.db.models import Q, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.db.models.functions import Lower
 from django.utils.translation import gettext, gettext_lazy
 
 from ..models import UNFINISHED, BatchProgress, BatchRecord, Job, State, Ticket
 from ..models.batches import count_members
+from ..models.conditions import PerRow
 from ..models.tickets import BATCH_PREFIX
 from ..output.texts import JobTexts
+from ..transitions.dependants import BATCH_CANCELLED
 from .figures import number
 
 # The states that `count_members` reports, in the order of a progress bar.
@@ -48,12 +50,37 @@ class BatchSummary:
     def matches(self, search: str) -> bool:
         """Return whether the text that is shown matches a search, as in `newest`."""
         is_named = search.lower() in self.name.lower()
-        return is_named or search == self.subject or self.id.startswith(search)
+        return is_named or search == self.subject or self.id.startswith(_id_in(search))
 
     @property
     def progress(self) -> BatchProgress:
         """The counts as `Batch.progress()` returns them."""
         return BatchProgress.from_counts(self.counts)
+
+
+def _id_in(search: str) -> str:
+    """Return the ID in the title of a batch without a name, or else the whole search."""
+    start = search.rpartition(" ")[2]
+    return start if search.lower() == (gettext("Batch %s") % start).lower() else search
+
+
+def cancelled(alias: str, ids: Collection[str]) -> set[str]:
+    """Return those of these batches whose cancellation has cancelled a job that waits for them."""
+    if not ids:
+        return set()
+    # A job may wait for several batches. Its error names the one that was cancelled.
+    reasons = Q()
+    for pk in ids:
+        named = Job.objects.filter(
+            PerRow(state=State.CANCELLED, last_error__contains=f"{BATCH_CANCELLED} {pk}"),
+            pk=OuterRef("job"),
+        )
+        reasons |= Q(Exists(named), gate=BATCH_PREFIX + pk)
+    waiting = Ticket.objects.using(alias).filter(
+        gate__in=[BATCH_PREFIX + pk for pk in ids], state__in=Ticket.DEPENDANT_STATES
+    )
+    gates = waiting.filter(PerRow(reasons)).values_list("gate", flat=True).distinct()
+    return {gate.removeprefix(BATCH_PREFIX) for gate in gates}
 
 
 def describe(counts: Counter[str]) -> str:
@@ -120,7 +147,7 @@ def newest(
         # Not icontains: MySQL compares these columns byte for byte.
         named = Q(lower_name__contains=search.lower()) | Q(name__contains=search)
         records = records.alias(lower_name=Lower("name"))
-        records = records.filter(named | Q(subject=search) | Q(pk__startswith=search))
+        records = records.filter(named | Q(subject=search) | Q(pk__startswith=_id_in(search)))
     if before:
         time = every.filter(pk=before).values("created_at")
         older = Q(created_at__lt=time) | Q(pk__lt=before)

@@ -8,7 +8,7 @@ database.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -171,11 +171,13 @@ def _enqueue_slots(alias: str, slots: Sequence[tuple[Schedule, Schedule]]) -> li
     return jobs
 
 
-def run_now(alias: str, name: str) -> Job | None:
+def run_now(
+    alias: str, name: str, check: Callable[[Schedule], None] = lambda schedule: None
+) -> Job | None:
     """Enqueue a schedule's job now, without changing its slots.
 
     Return None if there is no such schedule, or if its last job is unfinished and it does not
-    overlap.
+    overlap. `check` gets the locked row, and may raise.
     """
     with transaction.atomic(using=alias):
         # The first statement is a write, so that nobody else takes a slot meanwhile.
@@ -184,6 +186,7 @@ def run_now(alias: str, name: str) -> Job | None:
         schedule = schedules.with_last().first()
         if schedule is None:
             return None
+        check(schedule)
         load_tasks([schedule])
         _cancel_obsolete(alias, [schedule])
         if _unfinished(schedule) is not None:

@@ -19,12 +19,14 @@ from django.db.models.expressions import RawSQL
 from .. import sql
 from ..clock import Now
 from ..exceptions import Terminated
-from ..models import FENCE_LIMIT, Attempt, Job, JobQuerySet, State, WorkerProcess
+from ..models import FENCE_LIMIT, Attempt, Job, JobQuerySet, State, Ticket, WorkerProcess
 from ..values.failures import Failure
 from . import endings
+from .gates import reservations
 
 REASON = "the job was cancelled and told to stop"
 _FAILURE = Failure.of(Terminated(REASON))
+ERROR_CLASS = _FAILURE.error_class
 
 
 class Request(NamedTuple):
@@ -78,6 +80,18 @@ def request_of(job: Job) -> Attempt | None:
     return next(iter(rows), None)
 
 
+def still_running(alias: str) -> set[int]:
+    """Return the cancelled jobs whose functions are known to run on a worker that is online."""
+    held = Ticket.objects.using(alias).filter(
+        gate=reservations.RUNNING, state=Ticket.State.HOLDING, check_at__gt=Now()
+    )
+    if not (ids := reservations.jobs_of(held.values_list("held_for", flat=True))):
+        return ids
+    worker = WorkerProcess.objects.up().filter(identity=OuterRef("leased_by"))
+    jobs = Job.objects.using(alias).filter(Exists(worker), pk__in=ids, state=State.CANCELLED)
+    return set(jobs.values_list("pk", flat=True))
+
+
 def save_traceback(alias: str, job: Job, traceback: TracebackType) -> None:
     """Record where a leased job was when it was stopped, if that was requested."""
     text = Failure.of(Terminated(REASON).with_traceback(traceback)).traceback
@@ -85,7 +99,7 @@ def save_traceback(alias: str, job: Job, traceback: TracebackType) -> None:
 
 
 def _requests(alias: str) -> QuerySet[Attempt]:
-    return Attempt.objects.using(alias).filter(error_class=_FAILURE.error_class)
+    return Attempt.objects.using(alias).filter(error_class=ERROR_CLASS)
 
 
 def _replace(alias: str, pk: int, fence: int, message: str) -> None:
@@ -98,7 +112,7 @@ def _record(cancelled: JobQuerySet) -> None:
     rows = cancelled.order_by().values_list("pk", "fence", "attempts", "leased_by", "leased_at")
     for pk, fence, number, worker, started_at in rows:
         facts = {"number": number, "worker": worker, "started_at": started_at}
-        error = {"error_class": _FAILURE.error_class, "message": _FAILURE.message}
+        error = {"error_class": ERROR_CLASS, "message": _FAILURE.message}
         lease = {"job_id": pk, "fence": (fence - 1) % FENCE_LIMIT}
         if not attempts.get_or_create(**lease, defaults=facts | error)[1]:
             _replace(cancelled.db, pk, fence, _FAILURE.message)

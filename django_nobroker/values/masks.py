@@ -64,7 +64,12 @@ def unmask(edited: Any, original: Any, keys: Sequence[str], positions: Container
         _refuse_masks(value)
         return value
 
-    return _replaced(edited, keys, put_back, positions, lambda text: _restored(text, hidden, keys))
+    value = _replaced(edited, keys, put_back, positions, lambda text: _restored(text, hidden, keys))
+    if repr(value).count(MASK[:2]) > repr(original).count(MASK[:2]):
+        raise SerializationError(
+            f"A mask has lost its number. Restore it, as in {MASK} 1, or type a new value."
+        )
+    return value
 
 
 def secrets_in(value: Any, keys: Sequence[str], positions: Container[int] = ()) -> list[Any]:

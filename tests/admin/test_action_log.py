@@ -11,7 +11,7 @@ from django.urls import reverse
 from django_nobroker import Queue
 from django_nobroker.admin import action_log
 from tests.support.admin.actions import AskingMixin
-from tests.support.admin.schedules import ADD, LIST, filled, page
+from tests.support.admin.schedules import ADD, LIST, filled, page, with_handler
 from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES
 
@@ -49,6 +49,7 @@ class ActionLogTests(AskingMixin, TestCase):
         self.assertContains(page, f"job {job.pk} in queue emails")
         self.assertNotContains(page, f"/{job.pk}/change/")
 
+    @with_handler
     def test_actions_on_periodic_jobs_are_logged(self):
         self.client.post(ADD, filled())
         self.client.post(page("sync"), filled(every="90"))

@@ -121,7 +121,7 @@ class RetryTests(Asking):
                 self.assertContains(page, f"{done} of 5 jobs processed")
                 self.assertEqual(Queue("emails").stats().delayed, done)
                 page = self.answer(page)
-        self.assertEqual(self.told(page), ["5 jobs are ready again."])
+        self.assertEqual(self.told(page), ["5 jobs are scheduled."])
         self.assertEqual(Queue("emails").stats().delayed, 5)
 
     def test_retry_of_a_search_covers_all_its_matches(self):
@@ -142,7 +142,7 @@ class RetryTests(Asking):
         entries = LogEntry.objects.order_by("object_id")
         self.assertEqual({entry.object_id for entry in entries}, {str(job.pk) for job in jobs})
         self.assertIn("Before: Dead, priority 0, attempts 5/5, due ", entries[0].change_message)
-        self.assertIn("After: ready, attempts reset.", entries[0].change_message)
+        self.assertIn("After: waiting, attempts reset.", entries[0].change_message)
 
     def test_tampered_form_changes_nothing(self):
         question = self.ask("retry", dead())

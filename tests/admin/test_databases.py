@@ -11,12 +11,12 @@ from django.urls import get_urlconf, reverse, set_script_prefix
 
 from django_nobroker import Batch, Limit, Queue, views
 from django_nobroker.clock import Now
-from django_nobroker.models import Job, QueueControl, Schedule
+from django_nobroker.models import Job, QueueControl, Schedule, WorkerProcess
 from django_nobroker.reports.errors import causes
 from testproject.shop.models import Order
 from tests.support.admin.actions import AskingMixin
 from tests.support.admin.failures import add_letters
-from tests.support.admin.schedules import add, filled
+from tests.support.admin.schedules import add, filled, with_handler
 from tests.support.admin.users import schema, staff
 from tests.support.ledger import BACKEND, LedgerMixin, with_database
 
@@ -48,6 +48,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
 
     def test_calm_overview_says_that_it_covers_one_database(self):
         Job.objects.update(state="done")
+        WorkerProcess.objects.create(identity="w", queues="*", concurrency=1)
         self.assertContains(self.client.get("/admin/nobroker/joboverview/"), "its own overview")
 
     def test_project_with_one_database_has_no_links(self):
@@ -56,6 +57,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
             self.assertEqual(self.client.get(LETTERS).status_code, 404)
 
     @tag("exhaustive")
+    @with_handler
     def test_every_link_and_form_stays_in_its_database(self):
         with Batch(using="ledger") as batch:
             Queue(using="ledger").enqueue(1, batch=batch, limit=Limit(1))
@@ -110,6 +112,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
         self.assertEqual([job.last_error for job in jobs.all()], ["HTTP 402"] * 5)
         self.assertEqual(Job.objects.count(), 10)
 
+    @with_handler
     def test_queues_and_schedules_change_only_in_their_database(self):
         self.client.post("/admin/nobroker/queuecontrol/@ledger/default/pause/")
         self.assertEqual(QueueControl.objects.using("ledger").get().queue, "default")

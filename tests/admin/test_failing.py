@@ -122,5 +122,5 @@ class FailingTests(TestCase):
         self.client.get(FAILING)
         for place in range(9):
             fail(queue=f"q{place}")
-        with self.assertNumQueries(19 + BAR_QUERIES):
+        with self.assertNumQueries(17 + BAR_QUERIES):
             self.client.get(FAILING)

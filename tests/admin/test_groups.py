@@ -104,5 +104,5 @@ class GroupTests(TestCase):
         self.client.get(URL)
         for place in range(20):
             dead(error_class=f"Error{place}")
-        with self.assertNumQueries(13 + BAR_QUERIES):
+        with self.assertNumQueries(14 + BAR_QUERIES):
             self.client.get(URL)

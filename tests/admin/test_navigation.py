@@ -35,7 +35,7 @@ class BarTests(PageTestCase):
         queue.enqueue(1, after=running)
         queue.enqueue_many(range(3), delay=3600)
         Queue("bulk").enqueue_many(range(6))
-        self.expected = {"ready": "7", "scheduled": "3", "retrying": "2", "blocked": "1"}
+        self.expected = {"ready": "6", "scheduled": "3", "retrying": "2", "blocked": "1"}
         self.expected |= {"running": "1", "done": "1", "dead": "1", "cancelled": "0"}
 
     @tag("exhaustive")

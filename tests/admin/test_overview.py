@@ -64,6 +64,15 @@ class FindingTests(PageTestCase):
         self.assertContains(page, "Run migrate.")
         self.assertNotContains(page, "Failing")
 
+    def test_site_without_a_worker_is_not_called_healthy(self):
+        Queue().enqueue(1, delay=3600)
+        self.assertContains(self.client.get(URL), "No worker is online.")
+        add_worker()
+        WorkerProcess.objects.update(heartbeat_at=Ahead(-7200), quiet_until=None)
+        page = self.client.get(URL)
+        self.assertRegex(page.text, "The last one was seen at .*, 2 h")
+        self.assertNotContains(page, "No problems found.")
+
     def test_healthy_site_has_no_findings(self):
         add_worker()
         Queue().enqueue(1, delay=3600)

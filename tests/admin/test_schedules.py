@@ -15,7 +15,7 @@ from django_nobroker.clock import Ahead
 from django_nobroker.models import Job, Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
-from tests.support.admin.schedules import ADD, ALIAS, LIST, add, filled, page
+from tests.support.admin.schedules import ADD, ALIAS, LIST, add, filled, page, with_handler
 from tests.support.admin.users import staff
 
 
@@ -81,6 +81,7 @@ class ListTests(TestCase):
 
 
 @tag("exhaustive")
+@with_handler
 class FormTests(TestCase):
     def setUp(self):
         self.client.force_login(User.objects.create_superuser("root"))

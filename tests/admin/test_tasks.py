@@ -87,6 +87,7 @@ class TaskPageTests(TestCase):
         self.assertIn("Done 100 day before: 10 ", text(self.client.get(PAGE)))
 
     def test_page_says_since_when_it_has_figures(self):
+        finished()
         self.assertContains(self.client.get(PAGE), "No attempts have been counted yet.")
         count_attempts(TASK, done=[1], at=(first := hours_ago(2)))
         page = self.client.get(PAGE)
@@ -168,7 +169,7 @@ class TaskPageTests(TestCase):
             page = self.client.get(row["url"])
             self.assertIn("Done 1", text(page))
             self.assertNotContains(page, "<script>alert")
-        self.assertIn("Done 0", text(self.client.get(PAGE)))
+        self.assertEqual(self.client.get(PAGE).status_code, 404)
         self.assertEqual(self.client.get(f"{LIST}%00/").status_code, 404)
 
     def test_permission_is_required(self):

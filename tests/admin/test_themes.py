@@ -15,6 +15,7 @@ BASES = {
     "admin/base_site.html": {"extrastyle", "extrahead", "breadcrumbs", "content_title", "content"}
 }
 BASES["admin/change_list.html"] = BASES["admin/base_site.html"] | {"result_list"}
+BASES["admin/change_form.html"] = BASES["admin/base_site.html"]
 LIBRARIES = {"i18n", "l10n", "static", "tz"}
 THEMES = ("unfold", "jazzmin", "admin_interface,colorfield")
 

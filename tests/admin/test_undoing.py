@@ -87,7 +87,8 @@ class UndoTests(Quiet, PageTestCase):
         question = self.ask()
         for text in ("2 jobs may have started", "1 job was merged", "1 job had expired"):
             self.assertContains(question, text)
-        self.assertContains(self.confirm(question), "5 jobs are ready again")
+        said = "2 jobs are ready again. 3 jobs are waiting at their gates."
+        self.assertContains(self.confirm(question), said)
 
     def test_backoff_is_not_kept(self):
         Queue().enqueue(1)

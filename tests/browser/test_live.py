@@ -80,7 +80,7 @@ class LiveTests(BrowserTestCase):
         self.see(warning).to_be_hidden()
         self.faults[:] = [fault for fault in self.faults if "DISCONNECTED" not in fault]
         Session.objects.all().delete()
-        self.see(warning).to_be_visible()
+        self.see(warning).to_be_in_viewport()
 
     def test_batch_progress_moves(self):
         queue = Queue("import")

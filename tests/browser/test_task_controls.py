@@ -6,7 +6,7 @@ from django.apps import apps
 from django.contrib.admin.utils import quote
 from django.contrib.auth.management import create_permissions
 
-from django_nobroker import Job, task
+from django_nobroker import Job, task, transitions
 from tests.support.admin.users import staff
 from tests.support.work import DEADLINE, Background, worker
 
@@ -61,3 +61,11 @@ class TaskControlTests(BrowserTestCase):
         page = self.open_task(staff("view_job"))
         self.see(page.get_by_role("heading", name="Jobs now")).to_be_visible()
         self.see(page.locator("#content").get_by_role("button")).to_have_count(0)
+
+    def test_page_shows_a_colleagues_pause_and_keeps_what_was_typed(self):
+        page = self.open_task(root())
+        page.get_by_label("Jobs at a time").fill("2")
+        transitions.pause_task("default", charge, by="bob")
+        self.see(page.get_by_text("The task was paused by bob")).to_be_visible()
+        page.get_by_role("button", name="Throttle").click()
+        self.see(page.get_by_text("Throttled to 2 at a time.")).to_be_visible()

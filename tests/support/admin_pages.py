@@ -1,6 +1,7 @@
 """Uses the admin as a browser does: by the links and forms in its HTML."""
 
 import re
+from collections import defaultdict
 from html import unescape
 
 from django.contrib.auth.models import Permission, User
@@ -47,7 +48,10 @@ class PageTestCase(TestCase):
         action = re.search(r' action="(.*?)"', form)
         url = unescape(action[1]) if action else page.wsgi_request.get_full_path()
         fields = re.findall(r'type="hidden" name="(.*?)" value="(.*?)"', form)
-        return self.client.post(url, {name: unescape(text) for name, text in fields}, follow=True)
+        data = defaultdict(list)
+        for name, text in fields:
+            data[name].append(unescape(text))
+        return self.client.post(url, data, follow=True)
 
     def confirm(self, question):
         return self.press(question, 'type="submit"', "No, take me back")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import date, datetime, timedelta
 from typing import Any
 
@@ -12,7 +13,7 @@ from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.db import connections
-from django.db.models import CharField, Q, Value
+from django.db.models import CharField, Exists, OuterRef, Q, Value
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils import timezone
@@ -63,6 +64,19 @@ class JobFilter(SimpleListFilter):
     by_index = False
     # Whether its scan limit was reached.
     is_cut = False
+    is_invalid = False
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        """Select nothing for an invalid value. Without the filter, an action would reach all."""
+        try:
+            return self.apply(request, queryset)
+        except IncorrectLookupParameters:
+            self.is_invalid = True
+            return queryset.filter(Among([]))
+
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+        """Return the jobs that match, or raise IncorrectLookupParameters."""
+        raise NotImplementedError
 
     def value(self) -> str | None:
         """Return the chosen value. Reject NUL, which PostgreSQL refuses in a query."""
@@ -88,17 +102,18 @@ class OneOf(JobFilter):
     place = 0
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        names = {row[self.place] for row in newest_names(request, model_admin)} | self.known()
+        names = {row[self.place] for row in newest_names(request, model_admin)}
+        names |= self.known(request, model_admin)
         names = set(sorted(names)[:MOST_CHOICES])
         if (chosen := self.value()) is not None:
             names.add(chosen)
         return [(name, self.label(name)) for name in sorted(names)]
 
-    def known(self) -> set[str]:
+    def known(self, request: HttpRequest, model_admin: Any) -> set[str]:
         """Return choices to offer in addition to those of the newest jobs."""
         return set()
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         value = self.value()
         return queryset if value is None else queryset.filter(**{self.column: value})
 
@@ -109,7 +124,14 @@ class ByQueue(OneOf):
     title = gettext_lazy("queue")
     parameter_name = column = "queue"
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def known(self, request: HttpRequest, model_admin: Any) -> set[str]:
+        """Offer each queue that has dead letters, however old they are."""
+        letters = model_admin.get_queryset(request).order_by()
+        if request.method == "POST" or not letters[SAMPLE_SIZE:].exists():
+            return set()
+        return set(letters.values_list("queue", flat=True).distinct())
+
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         value = self.value()
         if value is None:
             return queryset
@@ -122,7 +144,7 @@ class ByQueue(OneOf):
 class ByAnyQueue(ByQueue):
     """By queue; also offers configured queues and those with ready jobs."""
 
-    def known(self) -> set[str]:
+    def known(self, request: HttpRequest, model_admin: Any) -> set[str]:
         connection = connections[databases.current()]
         lanes = sql.dialect(connection).lanes(connection)
         return set(conf.current().queues) | {lane.queue for lane in lanes}
@@ -135,11 +157,11 @@ class ByTask(OneOf):
     parameter_name = column = "task"
     place = 1
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         if ROW in request.GET and (name := self.value()) is not None:
             # Value() leaves out the task's other names, which have rows of their own.
             return queryset.filter(task=Value(name))
-        return super().queryset(request, queryset)
+        return super().apply(request, queryset)
 
     def label(self, name: str) -> str:
         return super().label(name) if name else _("No task (queue handler)")
@@ -169,7 +191,7 @@ class ByCause(JobFilter):
     def label(self, name: str) -> str:
         return _("Other causes") if name.startswith("not") else _("No jobs left")
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         valid = rf"{self._KEY}|not(\.{self._KEY}){{1,{causes.MOST_SHOWN}}}"
         if (chosen := self.value()) is not None and not re.fullmatch(valid, chosen):
             raise IncorrectLookupParameters
@@ -205,7 +227,7 @@ class BySubject(JobFilter):
     parameter_name = "subject"
     by_index = True
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         chosen = self.value()
         return queryset if chosen is None else self.narrow(queryset, chosen)
 
@@ -234,6 +256,21 @@ class ByBatch(BySubject):
         if not is_batch_id(chosen):
             raise IncorrectLookupParameters
         return jobs.in_batch(Batch(chosen, using=jobs.db))
+
+
+class BySkipped(JobFilter):
+    """By whether a job was skipped, which a batch counts apart from its cancelled members."""
+
+    title = gettext_lazy("skipped")
+    parameter_name = "skipped"
+    by_index = True
+
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+        if self.value() not in ("yes", "no"):
+            raise IncorrectLookupParameters
+        own = Ticket.objects.filter(job=OuterRef("pk"))
+        is_skipped = Exists(own.filter(PerRow(state=Ticket.State.SKIPPED)))
+        return queryset.filter(PerRow(is_skipped if self.value() == "yes" else ~is_skipped))
 
 
 class ByAwaited(BySubject):
@@ -295,13 +332,13 @@ class ByState(JobFilter):
             values[states.FILTERS[chosen]] = chosen
         return [(value, label) for label, value in values.items()]
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         if (chosen := self.value()) is None:
             return queryset
         if chosen not in states.FILTERS:
             raise IncorrectLookupParameters
         if self._match is None:
-            self._match = states.matching(queryset.db, chosen, scan_limit(request))
+            self._match = states.shown_as(queryset.db, chosen, scan_limit(request))
             self.is_cut = self._match.is_cut
         return queryset.filter(self._match.condition)
 
@@ -316,11 +353,13 @@ class ByDay(JobFilter):
     def lookups(self, request: HttpRequest, model_admin: Any) -> Iterable[tuple[str, str]]:
         today = datetime.now(timezone.get_current_timezone()).date()
         days = [today - timedelta(days=back) for back in range(DAYS)]
-        if (chosen := self.value()) is not None and (day := _day(chosen)) not in days:
-            days.append(day)
+        chosen = self.value()
+        with suppress(IncorrectLookupParameters):
+            if chosen is not None and (day := _day(chosen)) not in days:
+                days.append(day)
         return [(day.isoformat(), date_format(day, "D, N j")) for day in days]
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         if (chosen := self.value()) is None:
             return queryset
         start = datetime.combine(_day(chosen), datetime.min.time())
@@ -355,7 +394,7 @@ class Since(JobFilter):
         is_ambiguous = time.replace(fold=0).utcoffset() != time.replace(fold=1).utcoffset()
         return f"{text} {time.tzname()}" if is_ambiguous else text
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         if (chosen := self.value()) is None:
             return queryset
         if (time := local_time(chosen)) is None:
@@ -383,7 +422,7 @@ class SearchedFrom(Since):
         pk, _separator, end = name.partition("_")
         return super().label(end) or _("job %s") % pk
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         pk, _separator, end = (self.value() or "").partition("_")
         searched = Q(pk__gte=_job_id(pk))
         if end:
@@ -402,7 +441,7 @@ class FailedSince(Since):
     parameter_name = "failed_since"
     _match: Match | None = None
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: Any) -> Any:
         # One attempt must lie within both bounds, so the first filter applies them together.
         given = {name: local_time(text) for name in FAILED if (text := request.GET.get(name))}
         if self.parameter_name != next(iter(given), None):
@@ -437,6 +476,7 @@ LINKED = (
     ByError,
     ByCause,
     ByWorker,
+    BySkipped,
     *RELATED,
 )
 

@@ -27,6 +27,7 @@ from .filters import (
     ByState,
     ByTask,
     FailedSince,
+    JobFilter,
     local_time,
 )
 
@@ -58,25 +59,24 @@ class Toolbar(NamedTuple):
             url = pages.address("failing", model="job")
         else:
             return ""
-        return self._url(url, [ROW, "cause", "state", *added])
+        return self._url(url, [ROW, "cause", *added, *([] if state == FAILING else ["state"])])
 
     @property
     def periods(self) -> list[tuple[str, str]]:
-        """Labels and URLs of recent periods. Their start is fixed, so the selection stays put."""
-        found: dict[str, str | None] = {}
-        for label, hours in (
-            (_("Last hour"), 1),
-            (_("Last 12 hours"), 12),
-            (_("Last 24 hours"), 24),
-            (_("Last 7 days"), 7 * 24),
+        """Labels and URLs of periods. Their ends are fixed, so the selection stays put."""
+        cleared, found = dict.fromkeys(("since", "before", "day")), []
+        for label, name, hours in (
+            (_("Last hour"), "since", 1),
+            (_("Last 12 hours"), "since", 12),
+            (_("Last 24 hours"), "since", 24),
+            (_("Last 7 days"), "since", 7 * 24),
+            (_("Older than 24 hours"), "before", 24),
+            (_("Older than 7 days"), "before", 7 * 24),
         ):
-            start = timezone.localtime(datetime.now(UTC) - timedelta(hours=hours))
-            found[label] = start.isoformat(timespec="minutes")
-        found[_("Any time")] = None
-        return [
-            (label, self.cl.get_query_string({"since": since, "before": None, "day": None}))
-            for label, since in found.items()
-        ]
+            time = timezone.localtime(datetime.now(UTC) - timedelta(hours=hours))
+            bound = {name: time.isoformat(timespec="minutes")}
+            found.append((label, self.cl.get_query_string(cleared | bound)))
+        return [*found, (_("Any time"), self.cl.get_query_string(cleared))]
 
     @property
     def period(self) -> dict[str, str]:
@@ -97,6 +97,10 @@ class Toolbar(NamedTuple):
         """Why the search or a time filter cannot match any job, or ""."""
         if self.cl.search and self.cl.search.is_too_long:
             return _("The search is too long. Enter up to %s characters.") % number(MOST_CHARACTERS)
+        for spec in self.cl.filter_specs:
+            if isinstance(spec, JobFilter) and spec.is_invalid:
+                text = _("“%(value)s” is not a valid %(filter)s, so no job is selected.")
+                return text % {"value": str(spec.value())[:80], "filter": spec.title}
         if self.cl.coverage.has_failed:
             return _(
                 "The search failed because it took the database too long, so no job is selected. "

@@ -16,12 +16,13 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
 from ...exceptions import NobrokerError
-from ...models import Job, JobQuerySet, State, WorkerProcess
+from ...models import Job, JobQuerySet, State
 from ...reports.access import may
 from ...reports.jobs import steps
 from ...reports.jobs.states import status_of
 from ...transitions import termination
 from ...transitions.moves import REPLACED
+from .. import dependants
 from ..display import cells
 from ..operations import (
     CANCEL,
@@ -56,11 +57,18 @@ def offered(request: HttpRequest, job: Any) -> list[Operation]:
         and may(request, operation.permission)
         and (operation is not TERMINATE or job.state == State.LEASED)
         and (operation is not STOP or _may_still_run(job))
+        and not (operation.starts and is_stopping(job))
         and not (is_due and operation is RUN_NOW)
         and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
         and not (operation is RETRY and job.error_class == REPLACED["error_class"])
         and (operation is not SKIP or _is_skippable(job))
     ]
+
+
+def is_stopping(job: Job) -> bool:
+    """Return whether a cancelled job's function is still running."""
+    was_running = job.state == State.CANCELLED and job.leased_by
+    return bool(was_running) and job.pk in termination.still_running(job._state.db or "")
 
 
 def seen_fields(job: Job) -> dict[str, str]:
@@ -76,7 +84,7 @@ def _is_stale(request: HttpRequest, job: Job) -> bool:
 
 
 def _still_applies(request: HttpRequest, job: Job, operation: Operation) -> bool:
-    if job.state not in operation.states:
+    if job.state not in operation.states or (operation.starts and is_stopping(job)):
         return False
     if operation.allows_stale_page:
         return request.POST.get("state", job.state) == job.state
@@ -90,10 +98,7 @@ def _if_unchanged(job: Job, operation: Operation) -> JobQuerySet:
 
 
 def _may_still_run(job: Job) -> bool:
-    if not job.leased_by or termination.request_of(job):
-        return False
-    workers = WorkerProcess.objects.using(job._state.db)
-    return workers.filter(identity=job.leased_by, running__gt=0).exists()
+    return is_stopping(job) and not termination.request_of(job)
 
 
 def _is_skippable(job: Job) -> bool:
@@ -125,12 +130,13 @@ def act(page: BaseJobPage, request: HttpRequest, pk: int, name: str) -> HttpResp
     jobs = _if_unchanged(job, operation)
     note = operation.note(jobs)
     try:
-        if not operation.do(request, jobs, form.cleaned_data).changed:
+        step, doomed = operation.do(request, jobs, form.cleaned_data)
+        if not step.changed:
             return _refused(page, request, job, operation)
     except NobrokerError as error:
         messages.error(request, str(error))
         return redirect(page.address_of(request, "change", pk))
-    messages.success(request, f"{operation.done_to(job)} {note}".strip())
+    messages.success(request, f"{operation.result(jobs.db, [pk], 1, job, doomed)} {note}".strip())
     is_gone = operation.flag == DELETION
     return redirect(
         page.originating_list(request)[0] if is_gone else page.address_of(request, "change", pk)
@@ -144,10 +150,12 @@ def _question(
         text = _("Nothing was done yet. Job %s ran or was retried in the meantime.")
         messages.warning(request, text % cells.job_name(job))
     seen = {"state": job.state} if operation.allows_stale_page else seen_fields(job)
+    jobs = Job.objects.using(job._state.db).filter(pk=job.pk)
     context = {
         **operation.asked(1),
         "title": title(job),
-        "summary": operation.note(Job.objects.using(job._state.db).filter(pk=job.pk)),
+        "summary": operation.note(jobs),
+        "caution": dependants.will_cancel(operation.doomed(jobs)),
         "fields": [*seen.items(), ("confirmed", "yes")],
         "back": page.address_of(request, "change", job.pk),
     }
@@ -173,7 +181,9 @@ def _refused(
         )
     text %= {"job": cells.job_name(job), "state": status_of(now, now.now).label}
     is_unchanged = is_same_state and not _is_stale(request, now)
-    if is_unchanged and now.state == State.CANCELLED and operation.refusal:
+    if is_unchanged and is_stopping(now):
+        text = _("Nothing was done because job %s is still stopping.") % cells.job_name(job)
+    elif is_unchanged and now.state == State.CANCELLED and operation.refusal:
         text = operation.refusal
     messages.warning(request, text)
     return redirect(page.address_of(request, "change", job.pk))

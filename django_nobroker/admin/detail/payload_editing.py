@@ -20,15 +20,16 @@ from django.shortcuts import redirect
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 
-from ... import conf, transitions
+from ... import conf, tasks, transitions
 from ...exceptions import QueueError, SerializationError
+from ...integrations import adapters
 from ...models import Job
 from ...output.texts import JobTexts, pretty_json
 from ...policies import checked_limit
 from ...reports.access import may
 from ...reports.figures import duration
 from ...reports.jobs import steps
-from ...tasks.calls import ignored_keys
+from ...tasks import calls
 from ...values import masks, metadata, payloads
 from .. import journal
 from ..pages import REPEATS_SECRET, sees_secrets
@@ -150,8 +151,10 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
         edited.stored = payloads.encode(value, _("The payload"))
         # Keys that the job already has, such as those of a Celery message, may stay.
         known = ["args", "kwargs", *(original if isinstance(original, dict) else ())]
-        if job.task and (warning := ignored_keys(edited.stored, known)):
+        if job.task and (warning := calls.ignored_keys(edited.stored, known)):
             raise QueueError(warning)
+        if job.task and edited.stored != job.payload_text:
+            _check_call(job, edited.stored)
         edited.timeout = _new_limit(edited)
     except (QueueError, SerializationError) as error:
         edited.error = str(error)
@@ -168,6 +171,15 @@ def _check(edited: Edit, *, with_secrets: bool) -> None:
     edited.differences = differences(
         JobTexts(job, with_secrets=with_secrets).editable_payload, shown
     )
+
+
+def _check_call(job: Job, payload: str) -> None:
+    """Raise QueueError or SerializationError if the job's task can't be called with a payload."""
+    call = calls.read(payload, lambda: _("The payload"))
+    task = None if job.backend in adapters.registry else tasks.find_or_none(job.task)
+    if task and (problem := calls.mismatch(task, call.args, call.kwargs)):
+        text = _("%(task)s can’t be called with these arguments: %(problem)s.")
+        raise QueueError(text % {"task": job.task, "problem": problem})
 
 
 def _new_limit(edited: Edit) -> float | None:

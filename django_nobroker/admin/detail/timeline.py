@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import cache
 from itertools import groupby
 from typing import Any
@@ -24,6 +24,8 @@ from ...output.texts import JobTexts, printable
 from ...reports.figures import Moment, duration, moment
 from ...reports.jobs.logs import Log
 from ...reports.jobs.states import Status, status_of
+from ...transitions import termination
+from .. import journal
 from .excerpts import SHOWN, Excerpt, excerpt
 
 # A page has up to N attempts, and fewer if their texts are longer than MOST_CHARACTERS in all.
@@ -93,10 +95,29 @@ def timeline(
             what = _("Attempt %(number)s ran") % {"number": log.attempt}
             entry = TimelineEntry(when=moment(log.started_at, now), what=what, log=shown[log.fence])
             runs.append((log.fence, entry))
-    events = list(_folded([entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]))
+    entries = [entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]
+    if on_page:
+        entries = _with_changes(job, now, entries, is_first=before is None, is_last=more is None)
+    events = list(_folded(entries))
     if before is None:
         events = [*_last(job, now), *events]
     return Timeline(events, list(_first(job, now)), more, shown[logs[-1].fence] if logs else None)
+
+
+def _with_changes(
+    job: Job, now: datetime, runs: list[TimelineEntry], *, is_first: bool, is_last: bool
+) -> list[TimelineEntry]:
+    """Put what people did to a job in the admin, such as a retry, between the runs of a page."""
+    entries = list(runs)
+    for change in journal.changes_of(job, ATTEMPTS):
+        # Without USE_TZ, it is naive, and in the time zone of the process.
+        at = change.action_time.astimezone(UTC)
+        newer = sum(bool(one.when and one.when.instant > at) for one in entries)
+        if (is_first or newer) and (is_last or newer < len(entries)):
+            what = journal.without_values(change.change_message)
+            when = moment(at, now)
+            entries.insert(newer, TimelineEntry(when=when, what=what, worker=str(change.user)))
+    return entries
 
 
 def _fitting(attempts: list[Any]) -> Iterator[Attempt]:
@@ -174,6 +195,10 @@ def _failure(
     took = ""
     if attempt.started_at is not None:
         took = duration(max(0.0, (attempt.ended_at - attempt.started_at).total_seconds()))
+    if attempt.error_class == termination.ERROR_CLASS and not part("traceback"):
+        # Only the worker adds a traceback, once it has stopped the job.
+        what = _("Attempt %(number)s was told to stop") % {"number": attempt.number}
+        return TimelineEntry(when=moment(attempt.ended_at, now), what=what, took=took)
     return TimelineEntry(
         when=moment(attempt.ended_at, now),
         what=_("Attempt %(number)s failed") % {"number": attempt.number},

@@ -15,6 +15,7 @@ from ...reports import figures
 from ...reports.jobs.states import DELAYED, DUE, Status
 from ...reports.statistics.activity import Activity
 from ...reports.statistics.stats import QueueOverview, QueueWaitReason
+from .. import staleness
 from . import charts
 from .charts import Chart, Series
 
@@ -47,6 +48,7 @@ class QueueRow:
         self.name = queue.queue
         self.key = quote(queue.queue)
         self.is_paused = queue.control is not None
+        self.seen = staleness.of_pause(queue.control)
         self.at_present = _at_present(queue)
         self.lately = _lately(queue)
         # Why its jobs are not running. The note for a pause names the user.
@@ -71,7 +73,7 @@ def _at_present(queue: QueueOverview) -> list[Figure]:
     blocked = figures.number(waiting.blocked, or_more=waiting.has_more_blocked)
     leased, dead = figures.number(queue.leased), figures.number(queue.dead)
     return [
-        Figure(_("Ready"), ready, jobs, urlencode({**named, "state": DUE})),
+        Figure(_("Due"), ready, jobs, urlencode({**named, "state": DUE})),
         Figure(_("Scheduled or retrying"), delayed, jobs, urlencode({**named, "state": DELAYED})),
         Figure(_("Blocked"), blocked, jobs, urlencode({**named, "state": Status.BLOCKED.value})),
         Figure(_("Running"), leased, jobs, urlencode({**named, "state": Status.RUNNING.value})),
@@ -90,11 +92,14 @@ def _lately(queue: QueueOverview) -> list[Figure]:
 
 
 def _paused(control: QueueControl) -> str:
-    """Return by whom and since when a queue is paused."""
+    """Return by whom, since when and until when a queue is paused."""
     params = {"user": control.paused_by, "since": figures.instant(control.paused_at)}
+    text = _("Paused since %(since)s.") % params
     if control.paused_by:
-        return _("Paused by %(user)s since %(since)s.") % params
-    return _("Paused since %(since)s.") % params
+        text = _("Paused by %(user)s since %(since)s.") % params
+    if control.paused_until:
+        text += " " + _("It resumes at %s.") % figures.instant(control.paused_until)
+    return text
 
 
 def failure_series(steps: Sequence[Any]) -> list[Series]:

@@ -16,7 +16,10 @@ from ...models import UNFINISHED, DeadLetter, Job
 from ...reports.access import may
 from ...reports.health import Finding, Kind, Level
 from ...reports.health.findings import MOST_OF_A_KIND
+from ...reports.jobs.states import Status
+from ...reports.statistics import task_jobs
 from .. import databases
+from ..changelist import scanning
 from ..display import cells
 from ..navigation import Bar
 from ..pages import BaseAdmin
@@ -69,6 +72,7 @@ def context(
     jobs = _failed_jobs(
         pages, request, [one.job for one in shown if one.job and DISPLAYS[one.kind].shows_error]
     )
+    _count_blocked(request, shown)
     links = Links(pages)
     rows = []
     for finding in shown:
@@ -87,6 +91,19 @@ def context(
         "can_show_more": most == MOST_ROWS,
         "hidden_finding": next((kind for kind in hidden if kind.level != Level.NOTE), None),
     }
+
+
+def _count_blocked(request: HttpRequest, findings: Sequence[Finding]) -> None:
+    """Count a held task's blocked jobs as its list does, including those at its other gates."""
+    held = [one for one in findings if one.task and DISPLAYS[one.kind].target == Status.BLOCKED]
+    if not held:
+        return
+    counts = task_jobs.count(databases.current(), scanning.scan_limit(request))
+    is_capped = Status.BLOCKED in counts.capped
+    for one in held:
+        found = counts.tasks[one.task][Status.BLOCKED]
+        one.figures["jobs"] = max(found, one.figures["jobs"]) if is_capped else found
+        one.figures["or_more"] = is_capped
 
 
 def _letters_of_failing_tasks(findings: Sequence[Finding]) -> dict[str, Finding]:

@@ -16,12 +16,12 @@ from ...clock import Now
 from ...models import Attempt, Job, JobQuerySet, State
 from ...models.membership import Among
 from ...sql.counting import BLOCKED_RANGE, DELAYED_RANGES
-from .states import HAS_FAILED, Status, stored_as
+from .states import CONDITIONS, FEW, HAS_FAILED, LANE_ORDER, Status, stored_as
 
-MOST = 1000
+MOST = FEW
 MOST_DEAD = 10_000
 WAITING = (Status.READY, Status.SCHEDULED, Status.RETRYING, Status.BLOCKED)
-_LANE = ("queue", "priority", "lease_losses")
+_LANE = LANE_ORDER[:3]
 
 
 class JobCount(NamedTuple):
@@ -40,22 +40,15 @@ def in_state(jobs: JobQuerySet, state: State) -> JobCount:
 
 
 def waiting(jobs: JobQuerySet) -> dict[Status, JobCount]:
-    """Count the jobs in each WAITING status. As in the lists, a retry that is due is also ready."""
-    ready = jobs.filter(stored_as([State.READY])).order_by(*_LANE, "available_at", "id")
-    place = Case(
-        When(available_at__lte=Now(), then=Value(Status.READY.value)),
-        When(BLOCKED_RANGE, then=Value(Status.BLOCKED.value)),
-        default=Value(Status.SCHEDULED.value),
-    )
-    has_failed = Case(When(HAS_FAILED, then=True), default=False)
-    rows = list(ready.values_list(place, has_failed)[: MOST + 1])
+    """Count the jobs in each WAITING status."""
+    ready = jobs.filter(stored_as([State.READY])).order_by(*LANE_ORDER)
+    status = Case(*(When(CONDITIONS[one], then=Value(one.value)) for one in WAITING))
+    rows = list(ready.values_list(status, flat=True)[: MOST + 1])
     is_cut = len(rows) > MOST
     # A backlog is counted for the whole table, which a project may not let this user see.
     if is_cut and not jobs.query.where:
         return _backlog(jobs.db)
-    rows = rows[:MOST]
-    counts = Counter(name for name, failed in rows if not failed or name != Status.SCHEDULED)
-    counts[Status.RETRYING] = sum(failed for _, failed in rows)
+    counts = Counter(rows[:MOST])
     return {status: JobCount(counts[status], is_cut) for status in WAITING}
 
 
@@ -73,11 +66,14 @@ def _backlog(alias: str) -> dict[Status, JobCount]:
     attempts: Any = Attempt.objects.using(alias).order_by("-pk")
     tried = list(attempts.values_list("job", flat=True)[:MOST])
     # Filtering by state could make the planner read the lane index instead of these rows.
-    failed = jobs.filter(HAS_FAILED, Among(delayed.union(tried))).values_list("pk", "state")
-    retries = {pk for pk, state in failed if state == State.READY}
+    failed = jobs.filter(HAS_FAILED, Among(delayed.union(tried)))
+    is_retrying = Case(When(CONDITIONS[Status.RETRYING], then=True), default=False)
+    retries = {pk for pk, is_one in failed.values_list("pk", is_retrying) if is_one}
+    has_failed = Case(When(HAS_FAILED, then=True), default=False)
+    due = list(ready.filter(available_at__lte=Now()).values_list(has_failed, flat=True)[: MOST + 1])
     is_cut = len(delayed) == MOST
     return {
-        Status.READY: _up_to(MOST, ready.filter(available_at__lte=Now())),
+        Status.READY: JobCount(due[:MOST].count(False), len(due) > MOST),
         Status.SCHEDULED: JobCount(len(delayed - retries), is_cut),
         Status.RETRYING: JobCount(len(retries), is_cut or len(tried) == MOST),
         Status.BLOCKED: _up_to(MOST, ready.filter(BLOCKED_RANGE)),

@@ -19,10 +19,15 @@ from ...clock import Now
 from ...indexes import WrittenOut
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
 from ...models.conditions import InIds
+from ...models.membership import Among
 from ...sql.counting import BLOCKED_RANGE, DELAYED_RANGES
 
 # A requeued job keeps its last error until it runs, but has 0 attempts.
 HAS_FAILED = Q(attempts__gt=0) | Q(unknown_since__isnull=False)
+# The columns of the index of waiting jobs.
+LANE_ORDER = ("queue", "priority", "lease_losses", "available_at", "id")
+# Up to this many waiting jobs are read one by one.
+FEW = 1000
 
 
 class Status(TextChoices):
@@ -39,18 +44,20 @@ class Status(TextChoices):
 
 
 DUE = "due"
+UNTRIED = "untried"
 AWAITING = "awaiting"
 DELAYED = "delayed"
 FAILING = "failing"
-# One filter per status. The one for Ready is `due`, because `ready` selects the stored state.
-STATUS_FILTERS = {DUE if each == Status.READY else each.value: each.label for each in Status}
+# One filter per status. The one for Ready is `untried`, because `ready` selects the stored state.
+STATUS_FILTERS = {UNTRIED if each == Status.READY else each.value: each.label for each in Status}
 FILTERS = {
     **STATUS_FILTERS,
+    DUE: _("Due"),
     State.READY.value: _("All waiting jobs"),
     State.LEASED.value: Status.RUNNING.label,
     DELAYED: _("Scheduled or retrying"),
     AWAITING: _("Waiting for a message"),
-    FAILING: Status.RETRYING.label,
+    FAILING: _("Retrying or blocked after an error"),
 }
 _WAITING = Q(state=State.READY)
 _DELAYED = DELAYED_RANGES[0] | DELAYED_RANGES[1]
@@ -82,14 +89,28 @@ def matching(alias: str, name: str, scan_limit: int | None = None) -> Match:
         return failing(alias, scan_limit, needs_error_class=name == FAILING)
     waiting = {
         DUE: Q(available_at__lte=Now()),
+        UNTRIED: Q(available_at__lte=Now()) & ~HAS_FAILED,
         DELAYED: _DELAYED,
         AWAITING: NOT_DUE & Q(InIds("pk", Step.objects.awaited().values("job")), attempts=0),
         Status.SCHEDULED: _DELAYED & ~HAS_FAILED,
         Status.BLOCKED: BLOCKED_RANGE,
     }
-    if name in waiting:
-        return Match(stored_as([State.READY]) & waiting[name])
-    return Match(stored_as([State.LEASED if name == Status.RUNNING else State(name)]))
+    return Match(stored_as([stored_state(name)]) & waiting.get(name, Q()))
+
+
+def stored_state(name: str) -> State:
+    """Return the stored state of the jobs that one of FILTERS selects."""
+    if name == Status.RUNNING:
+        return State.LEASED
+    return State(name) if name in State.values else State.READY
+
+
+def shown_as(alias: str, name: str, scan_limit: int | None) -> Match:
+    """Like `matching`, but a job has only one status: a retry that is blocked isn't Retrying."""
+    found = matching(alias, name, scan_limit)
+    if name == Status.RETRYING:
+        return found._replace(condition=found.condition & ~BLOCKED_RANGE)
+    return found
 
 
 def counts_by_queue(alias: str) -> dict[str, dict[str, int]]:
@@ -124,6 +145,10 @@ def failing(alias: str, most: int | None = None, *, needs_error_class: bool = Tr
         failed = failed.exclude(error_class="")
     if most is None:
         return Match(Q(InIds("pk", failed.values("pk"))))
+    # A job of an unknown task has no attempt to be found by. A short line is read whole.
+    head = list(waiting.order_by(*LANE_ORDER).values_list("pk", flat=True)[: min(most, FEW) + 1])
+    if len(head) <= min(most, FEW):
+        return Match(Q(pk__in=list(failed.filter(Among(head)).values_list("pk", flat=True))))
     attempts = Attempt.objects.using(alias)
     oldest, first = _before(waiting.filter(_DELAYED), most), _before(attempts, most)
     tried = Q(InIds("pk", attempts.filter(pk__gt=first).values("job")))

@@ -34,6 +34,8 @@ MOST_SUGGESTED = 3
 STEP = 1000
 
 _JOB_ID = re.compile(r"(job\s+)?#?(\d+)", re.IGNORECASE)
+# The ways to write "order 12". With a name such as order_id, a pair matches as it is.
+_NAMED_NUMBER = re.compile(r"([^\W\d_]+)(?:\s*[=:]\s*|\s+)#?(\d+)[.,;!?]?")
 # A call, or a text with a list of strings.
 _CODE = re.compile(r"""[\w.]+\(.*\)|.*\[["'].*\].*""")
 # Phones type curly quotes.
@@ -94,7 +96,8 @@ class WordSearch:
         match = _JOB_ID.fullmatch(self.text)
         if self.has_too_many_words or (match and match[1]):
             return []
-        words = _split(self.text)
+        named = _NAMED_NUMBER.fullmatch(self.text)
+        words = _split(" ".join(named.groups()) if named else self.text)
         return [] if words == [self._whole] else words
 
     @property

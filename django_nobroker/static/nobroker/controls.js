@@ -29,7 +29,7 @@
         const source = event.submitter?.name === 'row_button' ? event.submitter : form;
         if (event.timeStamp - submitted.get(source) < DOUBLE_CLICK) {
             event.preventDefault();
-        } else if (form.matches('.nobroker form[method=post]')) {
+        } else if (form.method === 'post') {
             submitted.set(source, event.timeStamp);
         }
     });

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 from django.db.models import OuterRef, Subquery
 from django.db.models.functions import Length
 
-from ... import conf
 from ...exceptions import DependencyCancelled
-from ...models import FENCE_LIMIT, Job, State, Ticket
+from ...models import Job, State, Ticket
 from ...sql import Line
 from ...values.chunks import chunked
 from . import joining, reservations
@@ -63,21 +62,12 @@ class Members:
                 self.changes.update(ticket, job=entry.merged_into, check_at=self.changes.now)
             else:
                 if entry.state != State.DONE and not entry.gated and not entry.is_blocked:
-                    self._reserve_if_revoked(entry)
                     self.changes.mark_gated(entry)
                 self.changes.update(ticket, check_at=None)
                 if (ticket.state, entry.state) != (Ticket.State.SKIPPED, State.CANCELLED):
                     self.changes.set_state(ticket, entry.member_state)
         if done := [ticket for ticket in unfinished if ticket.state == DONE]:
             self._copy_result(entry, events, done, is_stored=len(unfinished) < len(tickets))
-
-    def _reserve_if_revoked(self, entry: Entry) -> None:
-        """Make the reservation that the cancellation of a running job without gates doesn't."""
-        if entry.state == State.CANCELLED and entry.leased_at and entry.finished_at:
-            timeout = conf.current().options(entry.queue).visibility_timeout
-            until = max(entry.finished_at + timedelta(seconds=timeout), self.changes.now)
-            fence = (entry.fence - 1) % FENCE_LIMIT
-            self.changes.create(reservations.for_dependants(entry.id, fence, until))
 
     def _copy_result(
         self, entry: Entry, events: list[Ticket], tickets: list[Ticket], *, is_stored: bool

@@ -15,7 +15,8 @@ from django.db import Error, connections
 
 from ... import sql
 from ...clock import Ahead, Now
-from ...models import BLOCKED_TIME, FENCE_LIMIT, Job, Ticket
+from ...models import BLOCKED_TIME, FENCE_LIMIT, Job, JobQuerySet, State, Ticket
+from ...models.conditions import PerRow
 from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
@@ -46,11 +47,20 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
         for ticket in tickets
         if ticket.is_slot or ticket.kind != Ticket.Kind.LIMIT
     ]
-    ends = [for_dependants(pk, *lease) for pk, lease in leases.items()]
+    ends = [_running(pk, *lease) for pk, lease in leases.items()]
     Ticket.objects.using(alias).bulk_create(keys + ends)
 
 
-def for_dependants(job: int, fence: int, until: datetime) -> Ticket:
+def note_running(locked: JobQuerySet) -> None:
+    """Note the leases of jobs that are about to be cancelled. `reserve` covers gated ones."""
+    leased = locked.filter(PerRow(state=State.LEASED, gated=False)).order_by()
+    leases = leased.values_list("pk", "fence", "lease_expires_at")
+    Ticket.objects.using(locked.db).bulk_create(
+        _running(pk, fence, until) for pk, fence, until in leases if until
+    )
+
+
+def _running(job: int, fence: int, until: datetime) -> Ticket:
     """Return the reservation that says that the function of a revoked lease may be running."""
     return Ticket(
         gate=RUNNING,

@@ -1,5 +1,6 @@
 """The pages and forms of periodic jobs."""
 
+from django.test import override_settings
 from django.urls import reverse
 
 from django_nobroker.models import Schedule
@@ -8,6 +9,8 @@ from django_nobroker.transitions import periodic
 LIST = reverse("admin:nobroker_schedule_changelist")
 ADD = reverse("admin:nobroker_schedule_add")
 ALIAS = "default"
+# The form refuses a schedule whose jobs nothing would run.
+with_handler = override_settings(NOBROKER={"QUEUES": {"sync": {"HANDLER": "builtins.id"}}})
 
 
 def page(name):

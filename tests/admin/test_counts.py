@@ -1,0 +1,169 @@
+"""Each job has one shown state, and each count equals the list that it opens."""
+
+import os
+import random
+import re
+from contextlib import suppress
+from html import unescape
+from urllib.parse import urljoin
+
+from django.test import tag
+from django.utils.html import strip_tags
+
+from django_nobroker import Batch, Job, Limit, Queue, QueueError, transitions
+from django_nobroker.clock import Now
+from django_nobroker.models import BatchRecord, KeyControl, QueueControl, Ticket
+from django_nobroker.reports.jobs.states import STATUS_FILTERS
+from tests.gates.base import admit
+from tests.support.admin_pages import CAUSES, JOBS, LETTERS, RETRIES, PageTestCase
+from tests.support.rows import HOUR, alter, bring_forward
+from tests.task_samples import add, fail
+
+ROOT = "/admin/nobroker/"
+UNKNOWN_TASK = "django_nobroker.exceptions.UnknownTask"
+QUEUES = ("default", "mail")
+SEEDS = int(os.environ.get("COUNTS_SEEDS", "3"))
+LINK = re.compile(r'<a [^>]*href="([^"]*)"[^>]*>(.*?)</a>', re.DOTALL)
+# Such as "3", "Ready 3", "3 dead" and "3 jobs are blocked".
+COUNT = re.compile(r"(?!Last |\d+ more)(?:[A-Z][a-z]+ )?(\d+)(?: [a-z ]+)?")
+
+
+class Mix:
+    """Takes random jobs through random states, pauses and gates."""
+
+    def __init__(self, seed):
+        self.random = random.Random(seed)
+        self.batch = Batch(name="report")
+        steps = [self.enqueue] * 5 + [self.attempt] * 4 + [self.pause, self.meddle, admit]
+        for step in [self.enqueue] * 8 + self.random.choices(steps, k=70):
+            step()
+
+    def any_job(self, **filters):
+        return self.random.choice([*Job.objects.filter(**filters).order_by("pk")] or [None])
+
+    def enqueue(self):
+        gates = [{}, {}, {"delay": HOUR}, {"limit": Limit(1, key="erp")}, {"batch": self.batch}]
+        gates += [{"limit": Limit(1, key="erp"), "delay": HOUR}, {"after": self.any_job()}]
+        options, queue = self.random.choice(gates), self.random.choice(QUEUES)
+        with suppress(QueueError):
+            job = Queue(queue, max_attempts=2).enqueue({"args": [], "kwargs": {}}, **options)
+            alter(job, task=self.random.choice([add.module_path, fail.module_path, ""]))
+
+    def attempt(self):
+        queue = Queue(self.random.choice(QUEUES))
+        if job := queue.lease_one():
+            outcome = self.random.choice(["done", "running", "failed", "failed", "failed"])
+            if outcome == "done":
+                queue.ack(job)
+            elif outcome == "failed":
+                queue.nack(job, error=OSError("down"), delay=self.random.choice([0, HOUR]))
+
+    def pause(self):
+        kind = self.random.choice(["task", "task", "key", "queue", "resume", "resume"])
+        queue = Queue(self.random.choice(QUEUES))
+        with suppress(QueueError):
+            if kind == "task":
+                transitions.pause_task("default", self.random.choice([add, fail]))
+            elif kind == "key":
+                transitions.pause_key("default", "erp")
+            elif kind == "queue":
+                queue.pause()
+            else:
+                queue.resume()
+
+    def meddle(self):
+        if job := self.any_job(state="ready"):
+            kind = self.random.choice(["cancel", "skip", "due", "unknown"])
+            jobs = Job.objects.filter(pk=job.pk)
+            if kind in ("cancel", "skip"):
+                jobs.cancel()
+            if kind == "skip":
+                jobs.skip()
+            elif kind == "due":
+                jobs.run_now()
+            elif kind == "unknown":
+                alter(job, task="shop.gone", unknown_since=Now(), error_class=UNKNOWN_TASK)
+
+
+@tag("exhaustive", "locks")
+class RandomMixTests(PageTestCase):
+    def count_on(self, url):
+        page = self.client.get(url).context_data
+        return page["whole"] if "whole" in page else page["cl"].result_count
+
+    def counts_in(self, url):
+        """Yield the text, the number and the URL of each count that links to jobs."""
+        for href, inside in LINK.findall(self.client.get(url).text):
+            text, target = " ".join(strip_tags(inside).split()), urljoin(url, unescape(href))
+            is_list = target.partition("?")[0] in (JOBS, LETTERS, CAUSES, RETRIES)
+            # A figure for a period counts attempts, and includes jobs that were deleted.
+            is_period = "<svg" in inside or "failed_since" in target
+            if is_list and not is_period and (found := COUNT.fullmatch(text)):
+                yield text, int(found[1]), target
+
+    def check(self, mix):
+        pages = [f"{JOBS}overview/", f"{JOBS}tasks/", RETRIES, CAUSES, f"{ROOT}queuecontrol/"]
+        pages += [f"{JOBS}tasks/{add.module_path}/".replace("_", "_5F"), f"{ROOT}batchrecord/"]
+        pages += [f"{ROOT}queuecontrol/mail/change/", f"{ROOT}batchrecord/{mix.batch.id}/change/"]
+        found = {one for page in pages for one in self.counts_in(page)}
+        self.assertGreater(len(found), 20)
+        lists = {url: self.count_on(url) for url in {url for _, _, url in found}}
+        wrong = [(text, lists[url], url) for text, count, url in found if count != lists[url]]
+        self.assertFalse(wrong)
+        shown = []
+        for name, label in STATUS_FILTERS.items():
+            jobs = self.client.get(JOBS, {"state": name, "all": ""}).context["cl"].result_list
+            self.assertLessEqual({job.summary.status.label for job in jobs}, {label})
+            shown += [job.pk for job in jobs]
+        self.assertCountEqual(shown, Job.objects.values_list("pk", flat=True))
+
+    def test_each_count_equals_its_list(self):
+        for seed in range(SEEDS):
+            with self.subTest(seed=seed):
+                self.check(Mix(seed))
+            for model in (Job, Ticket, KeyControl, QueueControl, BatchRecord):
+                model.objects.all().delete()
+
+
+class OneStateTests(PageTestCase):
+    def tabs(self):
+        tabs = self.client.get(JOBS).context["nobroker_bar"].states
+        return {tab.name: tab.total.jobs for tab in tabs if tab.total and tab.total.jobs}
+
+    def failed(self, queue, **options):
+        queue.enqueue(None, **options)
+        admit()
+        job = queue.lease_one()
+        queue.nack(job, error=OSError("down"), delay=HOUR)
+        return job
+
+    def test_due_retry_is_not_ready(self):
+        queue = Queue()
+        bring_forward(self.failed(queue))
+        new = queue.enqueue(None)
+        self.assertEqual(self.tabs(), {"ready": 1, "retrying": 1})
+        self.assertEqual(self.listed(self.click(self.client.get(JOBS), "Ready")), {new.pk})
+
+    def test_blocked_retry_is_not_retrying_but_its_cause_can_be_seen(self):
+        self.failed(Queue(), limit=Limit(1, key="erp"))
+        transitions.pause_key("default", "erp")
+        Job.objects.all().run_now()
+        admit()
+        self.assertEqual(self.tabs(), {"blocked": 1})
+        causes = self.client.get(RETRIES)
+        self.assertEqual(causes.context["whole"], 0)
+        self.assertContains(self.click(causes, "Include blocked jobs"), "OSError")
+
+    def test_list_offers_only_the_actions_that_apply_to_its_state(self):
+        self.failed(Queue())
+        offers = {
+            "untried": {"priority", "cancel"},
+            "retrying": {"priority", "cancel", "run_now"},
+            "running": {"cancel", "terminate"},
+            "done": {"rerun", "discard"},
+        }
+        for state, expected in offers.items():
+            with self.subTest(state):
+                form = self.client.get(JOBS, {"state": state}).context["action_form"]
+                names = {name for name, _ in form.fields["action"].choices}
+                self.assertEqual(names - {"", "export", "export_csv"}, expected)

@@ -1,0 +1,85 @@
+"""An outdated page or an expired login changes nothing, and says so."""
+
+import re
+from html import unescape
+
+from django.contrib.admin.utils import quote
+
+from django_nobroker import Limit, Queue, transitions
+from django_nobroker.clock import Ahead
+from django_nobroker.models import BLOCKED_TIME, KeyControl, QueueControl
+from django_nobroker.reports.gates import Gate
+from django_nobroker.reports.task_controls import held_tasks
+from django_nobroker.transitions.gates.controls import change_keys
+from tests.support.admin_pages import JOBS, PageTestCase
+from tests.task_samples import add
+
+TASK = f"{JOBS}tasks/{quote(add.module_path)}/"
+KEY = f"{JOBS}gates/{Gate('limit:erp').slug}/"
+QUEUE, OVERVIEW = "/admin/nobroker/queuecontrol/mail/change/", f"{JOBS}overview/"
+CHANGED = "changed in the meantime"
+
+
+class StalenessTests(PageTestCase):
+    def submit(self, page, label, **typed):
+        """Press the button with this label."""
+        forms = re.findall(r'<form method="post".*?</form>', page.text, re.DOTALL)
+        form = next(form for form in forms if re.search(f">{label}<", form))
+        fields = dict(re.findall(r'name="(\w+)" value="(.*?)"', form))
+        url = unescape(re.search(r' action="(.*?)"', form)[1])
+        return self.client.post(url, fields | typed, follow=True)
+
+    def test_throttle_from_an_old_page_keeps_a_colleagues_pause(self):
+        old = self.client.get(TASK)
+        transitions.pause_task("default", add, by="bob")
+        answer = self.submit(old, "Throttle", count=2)
+        self.assertContains(answer, CHANGED)
+        self.assertTrue(held_tasks("default")[add.module_path].is_paused)
+        self.assertContains(self.submit(answer, "Throttle", count=2), "Throttled to 2")
+
+    def test_old_page_of_a_queue_keeps_a_newer_pause(self):
+        Queue("mail").pause(600)
+        old = self.client.get(QUEUE)
+        Queue("mail").pause()
+        for label in ("Resume", "Set end"):
+            self.assertContains(self.submit(old, label, seconds=5), CHANGED)
+        self.assertIsNone(QueueControl.objects.get().paused_until)
+
+    def test_buttons_of_the_overview_apply_once(self):
+        Queue().enqueue(None, limit=Limit(1, key="erp"))
+        pauses = {
+            "Resume fully": lambda seconds: transitions.pause_task("default", add, seconds),
+            "Resume": lambda seconds: transitions.pause_key("default", "erp", seconds),
+        }
+        for label, pause in [*pauses.items(), ("Resume", Queue("mail").pause)]:
+            with self.subTest(label):
+                pause(600)
+                old = self.client.get(OVERVIEW)
+                pause(None)
+                self.assertContains(self.submit(old, label), CHANGED)
+                self.assertNotContains(self.submit(self.client.get(OVERVIEW), label), CHANGED)
+                self.assertNotContains(self.client.get(OVERVIEW), ">Resume")
+
+    def test_key_that_jobs_keep_pausing_can_be_paused(self):
+        Queue().enqueue(None, limit=Limit(1, key="erp"))
+        change_keys("default", ["limit:erp"], paused_until=Ahead(60), paused_by="job 1")
+        old = self.client.get(KEY)
+        change_keys("default", ["limit:erp"], paused_until=Ahead(90), paused_by="job 2")
+        self.assertContains(self.submit(old, "Pause"), "Paused by root")
+        self.assertContains(self.submit(old, "Resume"), CHANGED)
+        self.assertEqual(KeyControl.objects.get().paused_until, BLOCKED_TIME)
+
+    def test_queue_is_paused_for_a_while(self):
+        page = self.submit(self.client.get(QUEUE), "Pause", seconds=600)
+        self.assertContains(page, "The queue mail is paused for 10 min")
+        self.assertContains(page, "It resumes at ")
+        self.assertContains(self.submit(page, "Set end", seconds=-1), "The length of a pause")
+
+    def test_action_after_the_login_has_expired_says_so(self):
+        page = self.client.get(TASK)
+        self.client.logout()
+        self.assertContains(self.submit(page, "Pause"), "Nothing was done because your login")
+        self.assertEqual(held_tasks("default"), {})
+
+    def test_unknown_task_has_no_page(self):
+        self.assertEqual(self.client.get(f"{JOBS}tasks/no.such.task/").status_code, 404)
