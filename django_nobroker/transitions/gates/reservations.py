@@ -16,7 +16,6 @@ from django.db import Error, connections
 from ... import sql
 from ...clock import Ahead, Now
 from ...models import BLOCKED_TIME, FENCE_LIMIT, Job, JobQuerySet, State, Ticket
-from ...models.conditions import PerRow
 from ..notifications import EVERY_QUEUE, announce
 
 # A rate counts starts, however long the jobs run.
@@ -53,10 +52,12 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
 
 def note_running(locked: JobQuerySet) -> None:
     """Note the leases of jobs that are about to be cancelled. `reserve` covers gated ones."""
-    leased = locked.filter(PerRow(state=State.LEASED, gated=False)).order_by()
-    leases = leased.values_list("pk", "fence", "lease_expires_at")
+    # Filtering by state could make the planner read the index of leases instead of these rows.
+    rows = locked.order_by().values_list("pk", "fence", "lease_expires_at", "state", "gated")
     Ticket.objects.using(locked.db).bulk_create(
-        _running(pk, fence, until) for pk, fence, until in leases if until
+        _running(pk, fence, until)
+        for pk, fence, until, state, is_gated in rows
+        if state == State.LEASED and until and not is_gated
     )
 
 
