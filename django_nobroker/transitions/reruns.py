@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from itertools import accumulate, groupby
 
 from django.db import connections
 
@@ -20,8 +22,10 @@ from .gates import members
 from .gates.issuing import Keyed, keyed_tickets, resolve
 from .gates.task_controls import known_gates
 
-# Jobs per transaction. Their payloads are read one at a time, to name their keys.
+# Jobs per transaction.
 CHUNK = 100
+# Payloads name the keys of their jobs. About this many bytes of them are read at once.
+MOST_BYTES = 4 * 2**20
 
 
 def rerun(jobs: JobQuerySet, *, on_progress: operate.OnProgress | None = None) -> int:
@@ -31,9 +35,8 @@ def rerun(jobs: JobQuerySet, *, on_progress: operate.OnProgress | None = None) -
     """
     jobs, count = jobs.filter(state=State.DONE), 0
     for chunk, _ in operate.chunks(jobs):
-        for pk in chunk:
-            for job in Job.objects.using(jobs.db).filter(pk=pk):
-                _missing_tickets(job)
+        for job in _loaded(jobs.db, list(chunk)):
+            _missing_tickets(job)
     for chunk, _ in operate.chunks(jobs):
         ids = list(chunk)
         for start in range(0, len(ids), CHUNK):
@@ -55,14 +58,23 @@ def _rerun(jobs: JobQuerySet, ids: list[int]) -> int:
         held = members.behind_cancelled(alias, locked)
         waits.filter(job__in=held).update(state=Ticket.State.PASSED)
         locked = [pk for pk in locked if pk not in held]
-        for pk in locked:
-            _restore_keys(Job.objects.using(alias).get(pk=pk))
+        for job in _loaded(alias, locked):
+            _restore_keys(job)
         logs.before_restart(alias, locked)
         Step.objects.using(alias).filter(job__in=locked).delete()
         return operate.make_ready(dialect.with_ids(Job.objects.using(alias).all(), locked))
 
     with members.without_rounds(alias):
         return dialect.change_locked(jobs, ids, change)
+
+
+def _loaded(alias: str, ids: list[int]) -> Iterator[Job]:
+    """Yield these jobs, without holding many large payloads at once."""
+    with_ids = partial(sql.dialect(connections[alias]).with_ids, Job.objects.using(alias).all())
+    sizes = dict(with_ids(ids).values_list("pk", sql.Bytes("payload_text")))
+    totals = dict(zip(sizes, accumulate(sizes.values()), strict=True))
+    for _, some in groupby(sizes, lambda pk: totals[pk] // MOST_BYTES):
+        yield from with_ids(list(some)).defer("result", "last_error")
 
 
 def _restore_keys(job: Job) -> None:
@@ -77,9 +89,7 @@ def _missing_tickets(job: Job) -> list[Ticket]:
     if job.backend in adapters.registry:
         # The job belongs to another framework, such as Celery.
         return []
-    tickets = Ticket.objects.using(job._state.db).filter(job=job.pk).exclude(kind=Ticket.Kind.EVENT)
-    tickets = tickets.exclude(TASK_TICKETS)
-    kinds = set(tickets.values_list("kind", flat=True).distinct()) if job.gated else set()
+    kinds = _ticket_kinds(job) if job.gated else set()
     if kinds - {Ticket.Kind.MEMBER, *Ticket.DEPENDENT}:
         return []
     try:
@@ -93,6 +103,11 @@ def _missing_tickets(job: Job) -> list[Ticket]:
     return [
         Ticket(job=job.pk, gate=gate, state=Ticket.State.IDLE, **values) for values, [gate] in keyed
     ]
+
+
+def _ticket_kinds(job: Job) -> set[str]:
+    tickets = Ticket.objects.using(job._state.db).filter(job=job.pk).exclude(kind=Ticket.Kind.EVENT)
+    return set(tickets.exclude(TASK_TICKETS).values_list("kind", flat=True).distinct())
 
 
 def _keyed_tickets(job: Job) -> Keyed:
