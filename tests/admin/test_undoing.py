@@ -125,12 +125,12 @@ class UndoTests(Quiet, PageTestCase):
     def test_command_says_how_many_jobs_were_not_due(self):
         self.cancelled()
         nobroker("retry", "--state", "cancelled", "--yes", stderr=(said := StringIO()))
-        self.assertRegex(said.getvalue(), "1 cancelled job .* --keep-times")
+        self.assertRegex(said.getvalue(), "1 cancelled job .* --undo")
         self.assertEqual(self.days(), [0, 0])
 
     def test_command_keeps_times_if_asked(self):
         self.cancelled()
         waiting = Queue().enqueue(1, delay=DAY)
-        self.assertEqual(as_json("retry", "--keep-times", "-q", "default", "--yes"), {"retried": 2})
-        nobroker("retry", "--keep-times", str(waiting.pk), "--yes")
+        self.assertEqual(as_json("retry", "--undo", "-q", "default", "--yes"), {"retried": 2})
+        nobroker("retry", "--undo", str(waiting.pk), "--yes")
         self.assertEqual(self.days(), [0, 30, 1])

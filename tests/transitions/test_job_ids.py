@@ -92,7 +92,7 @@ class ReplacementTests(Quiet, TestCase):
         Queue().enqueue("old", job_id="key")
         nobroker("cancel", "--queue=default", "--yes")
         Queue().enqueue("new", job_id="key")
-        nobroker("retry", "--keep-times", "--queue=default", "--yes", stderr=(said := StringIO()))
+        nobroker("retry", "--undo", "--queue=default", "--yes", stderr=(said := StringIO()))
         self.assertIn(
             "1 job stays cancelled, because a newer job has taken its job_id", said.getvalue()
         )

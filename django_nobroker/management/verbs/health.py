@@ -70,8 +70,6 @@ def lines(known: dict[str, Any]) -> Iterator[str]:
     """Yield the report's lines, except the problems, which go into the CommandError."""
     yield f"Status: {'healthy' if known['ok'] else 'unhealthy'}"
     yield f"Database: {known['database']}"
-    if known["format"] is not None:
-        yield f"Table format: {known['format']}"
     if known["environment"]:
         yield f"Environment: {known['environment']}"
     yield from map(worker_line, known["workers"])

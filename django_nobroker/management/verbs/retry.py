@@ -18,6 +18,7 @@ from django_nobroker.management.selecting import (
     change_batch,
     chosen_jobs,
     ended_by_now,
+    select,
     whole_batch,
 )
 from django_nobroker.management.undoing import undo, warn_of_left_out
@@ -58,7 +59,7 @@ class Command(Verb):
             "from the beginning. Changes the default state to dead.",
         )
         how.add_argument(
-            "--keep-times",
+            "--undo",
             action="store_true",
             help="Undo a cancellation: jobs that were scheduled go back to their times. Jobs that "
             "had started, were merged or had expired are left out, unless you pass their IDs. With "
@@ -72,7 +73,7 @@ class Command(Verb):
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        is_special = options["restart"] or options["again"] or options["keep_times"]
+        is_special = options["restart"] or options["again"] or options["undo"]
         if not is_special and (batch := whole_batch(alias, options)):
             question = "Retry the dead members of the batch {}, and its cancelled dependants?"
             change = partial(batches.retry, only=ended_by_now(batch.jobs, options))
@@ -82,7 +83,7 @@ class Command(Verb):
         if state in (Status.RETRYING, Status.SCHEDULED) and (options["since"] or options["before"]):
             raise CommandError(
                 f"--since and --before compare the time at which a job ended, but {state} jobs "
-                "haven't ended. Add --state dead, or --keep-times to undo a cancellation.",
+                "haven't ended. Add --state dead, or --undo to undo a cancellation.",
                 returncode=BAD_USAGE,
             )
         jobs = chosen_jobs(self, alias, options, state=state)
@@ -92,7 +93,7 @@ class Command(Verb):
             self.change_all(done, transitions.rerun, question, "retried", "done job")
             return
         ended = jobs.filter(state__in=[State.DEAD, State.CANCELLED])
-        if options["keep_times"]:
+        if options["undo"]:
             undo(self, ended)
             return
         self._warn_of_cancelled(jobs)
@@ -105,7 +106,16 @@ class Command(Verb):
         eligible = jobs.exclude(state__in=[State.LEASED, State.DONE])
         eligible = eligible.exclude(~NOT_DUE, state=State.READY)
         self.change_all(eligible, retry, "Run {} now?", "retried", "job")
+        if state == Status.RETRYING and not options["state"]:
+            self._warn_of_dead(alias, options)
         warn_of_left_out(self, eligible)
+
+    def _warn_of_dead(self, alias: str, options: dict[str, Any]) -> None:
+        if dead := select(self, alias, options, state=Status.DEAD).count():
+            self.warn(
+                f"The filters also match {counted(dead, 'dead job')}. To retry dead jobs, add "
+                "--state dead."
+            )
 
     def _warn_of_cancelled(self, jobs: JobQuerySet) -> None:
         cancelled = count_cancelled(jobs)
@@ -114,14 +124,14 @@ class Command(Verb):
         if early := cancelled.scheduled:
             self.warn(
                 f"{counted(early, 'cancelled job')} {'is' if early == 1 else 'are'} not due yet, "
-                "but will run now. To restore scheduled times instead, use --keep-times."
+                "but will run now. To restore scheduled times instead, use --undo."
             )
 
 
 def _default_state(options: dict[str, Any]) -> str:
     if options["again"]:
         return Status.DONE
-    if options["keep_times"]:
+    if options["undo"]:
         return Status.CANCELLED
     return Status.DEAD if options["restart"] else Status.RETRYING
 
