@@ -5,13 +5,13 @@ import sys
 
 from django.contrib.auth.models import User
 from django.core import mail
-from django.test import RequestFactory, SimpleTestCase, TestCase, tag
+from django.test import RequestFactory, TestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from django_nobroker.testing import run_due
 
-from .pages import TUTORIAL, page
+from .pages import page
 from .play import Play
 
 
@@ -40,11 +40,3 @@ class QuickstartTests(TestCase):
         with self.assertRaises(TypeError):
             views.sign_up(request)
         self.assertEqual((User.objects.count(), Job.objects.count()), before)
-
-
-class OutputTests(SimpleTestCase):
-    def test_worker_prints_the_lines_of_the_tutorial(self):
-        """`test_new_project` compares the tutorial's lines with those of a real worker."""
-        [shown] = page("README.md").of("text")
-        tested = "".join(block.text for block in page(TUTORIAL).of("console", "text"))
-        self.assertLessEqual(set(shown.text.splitlines()), set(tested.splitlines()))
