@@ -229,6 +229,8 @@ class BatchAdmin(BaseAdmin):
             cautions.append(dependants.will_revive(dependants.revived(jobs.db, gates)))
         elif action.like.dooms:
             cautions.append(dependants.will_cancel(dependants.doomed(jobs, gates)))
+        elif batches.cancelled(jobs.db, [batch.id]):
+            cautions.append(gettext("This batch was cancelled, so its dependants stay cancelled."))
         context = {
             "title": batch.title,
             "question": action.question,

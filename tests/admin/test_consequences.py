@@ -69,6 +69,8 @@ class DependantTests(ActionCase):
         self.assertContains(question, "This also cancels 1 dependent job: mail (1).")
         self.assertContains(self.confirm(question), badge)
         self.assertContains(self.client.get(BATCHES), badge, count=1)
+        question = self.press(self.client.get(page), "/do/skip/")
+        self.assertContains(question, "its dependants stay cancelled")
         question = self.press(self.client.get(page), "/do/retry/")
         self.assertRegex(question.text, r"This also revives 1 cancelled job .*: mail \(1\)")
 
@@ -80,6 +82,14 @@ class ResultTests(ActionCase):
         Job.objects.all().cancel()
         said = "1 job is ready again. 2 jobs are scheduled. 1 job is waiting at its gates."
         self.assertContains(self.confirm(self.ask(JOBS, "retry", *jobs)), said)
+
+    def test_retried_job_is_not_called_dead_while_no_worker_runs(self):
+        letter, said = self.dead(), "wait for this dead job"
+        Queue("mail").enqueue(None, after=letter)
+        admit()
+        self.assertContains(self.client.get(f"{JOBS}overview/"), said)
+        Job.objects.dead().retry()
+        self.assertNotContains(self.client.get(f"{JOBS}overview/"), said)
 
     def test_each_action_has_its_own_line_in_the_log(self):
         for queue in ("mail", "reports"):

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from ... import conf
-from ...models import Job
+from ...models import Job, State
 from .. import gates
 from . import hangs
 from .facts import Facts
@@ -18,7 +18,9 @@ def dead_blockers(facts: Facts) -> Iterator[Finding]:
     if facts.blocked and (ids := gates.dead_blockers(facts.alias)):
         count = gates.count_behind_dead(facts.alias, ids)
         figures = {"jobs": count, "or_more": count == gates.MOST_COUNTED}
-        yield from (_about(job, Kind.DEAD_BLOCKER, **figures) for job in _read(facts, ids))
+        # The ticket of a job that was retried is dead until a worker has run a round.
+        dead = [job for job in _read(facts, ids) if job.state == State.DEAD]
+        yield from (_about(job, Kind.DEAD_BLOCKER, **figures) for job in dead)
 
 
 def hung(facts: Facts) -> Iterator[Finding]:
@@ -36,8 +38,8 @@ def long_runs(facts: Facts) -> Iterator[Finding]:
 
 
 def _read(facts: Facts, ids: Collection[int]) -> Iterable[Job]:
-    jobs = Job.objects.using(facts.alias).only("queue", "task", "leased_at", "finished_at")
-    return jobs.in_bulk(ids).values()
+    columns = ("queue", "task", "state", "leased_at", "finished_at")
+    return Job.objects.using(facts.alias).only(*columns).in_bulk(ids).values()
 
 
 def _about(job: Job, kind: Kind, **figures: Any) -> Finding:
