@@ -11,7 +11,7 @@ from tests.support.statements import execute
 from tests.support.tenants import create_tenant_function, current_tenant, select_tenant
 from tests.support.work import fresh, work
 
-from .test_reset import IS_POSTGRESQL, ResetCase, needs_server
+from .test_reset import IS_POSTGRESQL, ResetCase, configured, needs_server
 
 TAGS = ["locks", "driver"]
 
@@ -67,6 +67,13 @@ class LostSessionTests(ResetCase):
 
     def test_job_that_has_set_nothing_goes_on(self):
         self.in_turn(lambda: (execute("SELECT 1"), lose_session(), Group.objects.count()))
+
+    def test_job_goes_on_although_an_earlier_one_has_called_a_function(self):
+        with configured(CONN_MAX_AGE=60):
+            self.in_turn(
+                lambda: execute("SELECT lower('A')"),
+                lambda: (lose_session(), Group.objects.count()),
+            )
 
     def test_job_that_closes_its_connection_gets_a_new_one(self):
         for close in (connections.close_all, close_old_connections):

@@ -153,6 +153,17 @@ class UnpooledTests(ResetCase):
         with configured(CONN_MAX_AGE=60):
             self.assertEqual(*self.in_turn(select_acme, look))
 
+    def test_persistent_connection_is_reset_after_a_set_that_follows_a_function(self):
+        change = "SET app.tenant = 'acme'" if IS_POSTGRESQL else "SET @tenant = 'acme'"
+
+        def call_and_set():
+            execute("SELECT lower('A')")
+            execute(change)
+            return current_tenant()
+
+        with configured(CONN_MAX_AGE=60):
+            self.assertEqual(self.in_turn(call_and_set, current_tenant), ["acme", None])
+
     def check_closed(self):
         before, after = self.in_turn(select_acme, look)
         self.assertIsNone(after[0])
