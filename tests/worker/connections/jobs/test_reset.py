@@ -164,6 +164,22 @@ class UnpooledTests(ResetCase):
         with configured(CONN_MAX_AGE=60):
             self.assertEqual(self.in_turn(call_and_set, current_tenant), ["acme", None])
 
+    def test_backend_is_told_that_its_session_is_gone(self):
+        def close(wrapper):
+            wrapper.has_set_up = False
+            usual(wrapper)
+
+        def set_up_once():
+            if not getattr(connections["default"], "has_set_up", False):
+                select_tenant("acme")
+                connections["default"].has_set_up = True
+            return look()
+
+        backend = type(connections["default"])
+        usual = backend.close
+        with mock.patch.object(backend, "close", close):
+            self.assertEqual(*self.in_turn(set_up_once, set_up_once))
+
     def check_closed(self):
         before, after = self.in_turn(select_acme, look)
         self.assertIsNone(after[0])
