@@ -3,6 +3,7 @@
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
+from tempfile import NamedTemporaryFile
 from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group
@@ -258,6 +259,13 @@ class UnpooledTests(ResetCase):
     def test_custom_setting_is_missing_again_after_set(self):
         question = partial(read, "SELECT current_setting('app.tenant', true)")
         self.assertIsNone(self.in_turn(lambda: execute("SET app.tenant = 'acme'"), question)[1])
+
+    @skipUnless(connection.vendor == "mysql", "has option files")
+    def test_init_command_of_an_option_file_applies_to_each_job(self):
+        file = self.enterContext(NamedTemporaryFile("w", suffix=".cnf"))
+        print("[client]\ninit-command=SET @a = 7", file=file, flush=True)
+        with configured(OPTIONS={"read_default_file": file.name}):
+            self.assertEqual(*self.in_turn(*[partial(read, "SELECT @a")] * 2))
 
     @skipUnless(connection.vendor == "mysql", "has USE")
     def test_database_that_a_receiver_has_chosen_reaches_no_other_job(self):
