@@ -20,7 +20,7 @@ class KeptConnection:
     """Takes the session of a Django connection, which was opened with `params`, for any thread."""
 
     def __init__(self, connection: Any, params: Mapping[str, Any]) -> None:
-        self.params = params
+        self._params = params
         self.session = sql.session_of(connection)
         self.since = monotonic()
         self.holder: Any = connections.create_connection(connection.alias)
@@ -29,7 +29,11 @@ class KeptConnection:
 
     def fits(self, params: Mapping[str, Any]) -> bool:
         """Return whether the session is alive, and the one that these parameters would open."""
-        return params == self.params and ping(self.holder)
+        return self.has_params(params) and ping(self.holder)
+
+    def has_params(self, params: Mapping[str, Any]) -> bool:
+        """Return whether it was opened with these. A password may be a token for one login."""
+        return {**params, "password": None} == {**self._params, "password": None}
 
     def detach(self) -> Any:
         """Return the driver's connection, which then belongs to the caller."""

@@ -210,6 +210,23 @@ class UnpooledTests(ResetCase):
         before, after = self.in_turn(select_acme, look_elsewhere)
         self.assertNotEqual(after, before[1])
 
+    def test_session_is_used_although_each_login_has_its_own_password(self):
+        def get_connection_params(wrapper):
+            params = usual(wrapper)
+            return params | {"password": Token(params.get("password", ""))}
+
+        class Token(str):
+            __hash__ = str.__hash__
+
+            def __eq__(self, other):
+                return self is other
+
+        backend = type(connections["default"])
+        usual = backend.get_connection_params
+        with mock.patch.object(backend, "get_connection_params", get_connection_params):
+            before, after = self.in_turn(select_acme, look)
+        self.assertEqual(after, (None, before[1]))
+
     def test_session_that_has_died_since_its_reset_fails_no_job(self):
         def end_and_look():
             [managed] = registry.this_thread.connections.opened()
