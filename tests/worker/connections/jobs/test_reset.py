@@ -1,5 +1,6 @@
 """A session that has served the project's own SQL or receivers is like new for the next job."""
 
+import math
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -13,7 +14,7 @@ from django.db.backends.signals import connection_created
 from django_nobroker import Queue
 from django_nobroker.sql import postgresql
 from django_nobroker.worker.connections import registry
-from django_nobroker.worker.connections.jobs import idle_closer
+from django_nobroker.worker.connections.jobs import idle_closer, origins
 from tests.sql import test_poolers
 from tests.support.dialects import IS_PLAIN
 from tests.support.roles import Role, forget_shortages
@@ -252,23 +253,47 @@ class UnpooledTests(ResetCase):
         self.assertNotEqual(*seen)
         eventually(lambda: role.connections == 0)
 
-    def test_jobs_go_on_while_every_login_is_refused(self):
-        change = "SET app.tenant = 'acme'" if IS_POSTGRESQL else "SET @tenant = 'acme'"
+    @contextmanager
+    def refusing_logins(self, most=math.inf):
+        """Allow the jobs' first login, and refuse up to `most` after it."""
         self.enterContext(forget_shortages())
         backend = type(connections["default"])
         usual, logins = backend.Database.connect, []
 
         def connect(**params):
             if registry.is_managed_thread():
-                if logins:
-                    raise backend.Database.OperationalError("too many connections")
                 logins.append(params)
+                if 0 < len(logins) - 1 <= most:
+                    raise backend.Database.OperationalError("too many connections")
             return usual(**params)
 
         with (
             mock.patch.object(backend.Database, "connect", connect),
             self.assertLogs("django_nobroker", "WARNING"),
         ):
+            yield
+
+    def without_reset(self):
+        return mock.patch.object(origins, "has_project_login", return_value=True)
+
+    def test_session_without_a_reset_serves_again_only_if_a_login_is_refused(self):
+        def count():
+            execute("SELECT COUNT(*) FROM auth_group")
+            return connection.connection
+
+        with self.without_reset():
+            self.assertIsNot(*self.in_turn(count, count))
+            with self.refusing_logins(most=1):
+                first, *rest = self.in_turn(count, count, count)
+        self.assertEqual(rest, [first, first])
+
+    def test_session_without_a_reset_passes_on_no_tenant_in_a_shortage(self):
+        with self.without_reset(), self.refusing_logins(most=1):
+            self.check_closed()
+
+    def test_jobs_go_on_while_every_login_is_refused(self):
+        change = "SET app.tenant = 'acme'" if IS_POSTGRESQL else "SET @tenant = 'acme'"
+        with self.refusing_logins():
             first, *rest = self.in_turn(select_acme, look, lambda: execute(change), look, look)
         self.assertEqual([rest[0], *rest[2:]], [(None, first[1])] * 3)
 
