@@ -136,6 +136,22 @@ class ResetTests(ResetCase):
         self.assertEqual((before[0], after), ("Asia/Tokyo", before))
 
     @skipUnless(test_poolers.HAS_POOL, "needs psycopg 3")
+    def test_handlers_that_a_receiver_gives_the_driver_do_not_pile_up(self):
+        def listen():
+            connection.connection.add_notice_handler(heard.append)
+            connection.connection.add_notify_handler(heard.append)
+            execute("LISTEN news")
+
+        def count():
+            heard.clear()
+            execute("DO $$ BEGIN RAISE NOTICE 'a'; NOTIFY news; END $$")
+            return len(heard)
+
+        heard = []
+        self.receive(listen)
+        self.assertEqual(self.in_turn(count, count), [2, 2])
+
+    @skipUnless(test_poolers.HAS_POOL, "needs psycopg 3")
     def test_driver_prepares_its_statements_again(self):
         def query():
             return [execute("SELECT %s::int", [number]) for number in range(5)]
