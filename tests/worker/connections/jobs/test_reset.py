@@ -144,7 +144,9 @@ class ResetTests(ResetCase):
 
         def count():
             heard.clear()
-            execute("DO $$ BEGIN RAISE NOTICE 'a'; NOTIFY news; END $$")
+            # Releasing a lock that isn't held gives a notice.
+            with connection.cursor(), connection.connection.cursor() as cursor:
+                cursor.execute("SELECT pg_advisory_unlock(7), pg_notify('news', '')")
             return len(heard)
 
         heard = []
@@ -323,7 +325,8 @@ class UnpooledTests(ResetCase):
         file = self.enterContext(NamedTemporaryFile("w", suffix=".cnf"))
         print("[client]\ninit-command=SET @a = 7", file=file, flush=True)
         with configured(OPTIONS={"read_default_file": file.name}):
-            self.assertEqual(*self.in_turn(*[partial(read, "SELECT @a")] * 2))
+            results = self.in_turn(*[lambda: execute("SELECT @a")[0][0]] * 2)
+        self.assertEqual(results, [7, 7])
 
     @skipUnless(connection.vendor == "mysql", "has USE")
     def test_database_that_a_receiver_has_chosen_reaches_no_other_job(self):
