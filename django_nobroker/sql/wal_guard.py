@@ -47,8 +47,9 @@ def guard_connections() -> None:
 
 
 def _guard(connection: Any, **kwargs: Any) -> None:
-    is_open = connection.vendor == "sqlite" and connection.connection is not None
-    if is_open and not connection.is_in_memory_db():
+    # Another backend may have this vendor, but a driver of its own.
+    kind = getattr(connection.Database, "Connection", ()) if connection.vendor == "sqlite" else ()
+    if isinstance(connection.connection, kind) and not connection.is_in_memory_db():
         if not hasattr(connection, "_nobroker_wal_guard"):
             connection._nobroker_wal_guard = WalGuard(connection)
         connection._nobroker_wal_guard.lock()
