@@ -9,19 +9,25 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from ..conf import SECRET_KEYS
 from ..exceptions import NobrokerError, QueueError
 from ..values import names
+from ..values.credentials import NamingKeys, is_secret, plain_key
 from ..values.keys import KEY_LENGTH, checked_key
 from ..values.templates import PLACEHOLDER, Template
 from .gates.keys import Keys, fitted
+
+_WORDS = NamingKeys(SECRET_KEYS)
 
 
 class Placeholders(Keys):
     """Reads the arguments of one task's jobs, or of one queue's payload jobs."""
 
     def _hidden(self, field_name: str, value: Any) -> bool:
-        # A hash would keep lookups from finding the job. Pages mask the secrets that a key repeats.
-        return False
+        # Lookups can't find a hash, so an ID such as token_id keeps its value. The project's words
+        # don't count, or a change of SECRET_KEYS would rename the keys of waiting jobs.
+        is_id = not isinstance(value, str) or plain_key(field_name).endswith(("id", "pk"))
+        return not is_id and is_secret(field_name, _WORDS)
 
     def job_id(self, template: Template, text: str) -> str:
         """Return the key of the job with this payload. Braces that name no argument stay text."""

@@ -10,7 +10,6 @@ from django.test import TestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
-from django_nobroker.output.texts import JobTexts
 from django_nobroker.tasks import SUPPORTED
 from tests.support.commands import as_json
 from tests.support.dialects import needs_own_sql
@@ -84,10 +83,15 @@ class JobIdTests(TestCase):
             mail.using(job_id="{user_id}").enqueue(value)
         self.assertEqual(Job.objects.count(), 4)
 
-    def test_secret_in_a_key_is_found_by_its_value_and_shown_masked(self):
-        mail.using(job_id="{api_key}", subject="{api_key}").enqueue(1, api_key="made-up-key")
-        job = Job.objects.about("made-up-key").get(job_id="made-up-key")
-        self.assertNotIn("made-up-key", f"{job} {JobTexts(job).hide(job.subject)}")
+    def test_secret_is_not_stored_in_the_key_or_the_subject(self):
+        mail.using(job_id="{api_key}", subject="{api_key}").enqueue(1, api_key="made-up")
+        self.assertNotIn("made-up", str(stored("job_id") + stored("subject")))
+
+    @override_settings(NOBROKER={"SECRET_KEYS": ["region"]})
+    def test_ids_and_the_projects_words_keep_their_values(self):
+        payload = {"token_id": "a1", "session": 7, "region": "eu"}
+        Queue().enqueue(payload, job_id="{token_id}:{session}:{region}")
+        self.assertEqual(stored("job_id"), ["a1:7:eu"])
 
 
 @skipUnless(SUPPORTED, "needs a tasks framework")
