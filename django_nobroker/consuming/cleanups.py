@@ -39,8 +39,6 @@ class Cleanup(NamedTuple):
     any_environment: bool = False
     # Whether jobs can run without its table.
     is_optional: bool = False
-    # Whether a test can see its effect, so that even the shortest run needs it.
-    is_visible: bool = False
 
 
 def _prune_jobs(window: PruneWindow, alias: str) -> int:
@@ -89,15 +87,13 @@ def _forget_workers(alias: str) -> None:
     silent.exclude(quiet_until__gte=Now()).delete()
 
 
-DELIVERY = Cleanup(transitions.messages.deliver, "delivering messages", every=1.0, is_visible=True)
+DELIVERY = Cleanup(transitions.messages.deliver, "delivering messages", every=1.0)
 
 
 def cleanups() -> tuple[Cleanup, ...]:
     """Return the cleanups for one worker. They remember what that worker has searched."""
     return (
-        Cleanup(
-            partial(_prune_jobs, PruneWindow()), "deleting old jobs", every=10.0, is_visible=True
-        ),
+        Cleanup(partial(_prune_jobs, PruneWindow()), "deleting old jobs", every=10.0),
         Cleanup(_PruneSteps(), "deleting old checkpoints", every=60.0),
         Cleanup(_PruneLogs(), "deleting old logs", every=10.0, is_optional=True),
         Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),

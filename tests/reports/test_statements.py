@@ -1,4 +1,4 @@
-"""Work on many queues, jobs or delays doesn't send a statement for each of them."""
+"""Work on many queues or jobs doesn't send a statement for each of them."""
 
 from unittest import mock, skipUnless
 
@@ -53,10 +53,3 @@ class RerunTests(TestCase):
     @mock.patch.object(reruns, "MOST_BYTES", 100)
     def test_large_jobs_are_read_one_by_one(self):
         self.assertEqual(self.rerun(["x" * 100] * 3), 3 * self.rerun([1, 2, 3]))
-
-
-class RunDueTests(TestCase):
-    def test_it_searches_for_no_old_rows_that_a_test_cannot_see(self):
-        with CaptureQueriesContext(connection) as sent:
-            run_due()
-        self.assertFalse([one for one in sent if "nobroker_batch" in one["sql"]])
