@@ -34,6 +34,7 @@ def find_faults():
     from django.contrib.auth.models import User
     from django.test import Client
 
+    from django_nobroker import Job, Queue
     from tests.support.admin.schedules import add
 
     from .letters import dead
@@ -42,6 +43,7 @@ def find_faults():
     client.force_login(User.objects.create_superuser("root"))
     letters = dead(3)
     add("sync")
+    Job.objects.filter(pk=Queue("tasks").enqueue(None).pk).update(task="shop.pay")
     for path, *texts in pages(letters[0]):
         response = client.get(f"/admin/nobroker/{path}")
         body = response.content.decode()
@@ -74,7 +76,7 @@ def pages(letter):
         ("queuecontrol/emails/history/",),
         ("schedule/", "sync", "Add periodic job"),
         ("schedule/add/", "Payload as JSON"),
-        ("schedule/sync/change/", "View jobs"),
+        ("schedule/sync/change/", "View jobs", "Run now"),
         ("workerprocess/", "No workers are running", "live.js"),
     ]
 

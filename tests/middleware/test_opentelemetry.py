@@ -30,7 +30,7 @@ def handle(job):
         if job.payload == "later":
             raise Snooze(HOUR)
         if job.payload == "again" and job.attempts == 1:
-            raise Retry("no answer")
+            raise Retry("no answer", delay=0)
         if job.payload == "further":
             Queue("mail").enqueue("good")
 

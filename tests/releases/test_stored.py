@@ -129,7 +129,7 @@ class StoredRowsTests(Quiet, TransactionTestCase):
         previous.calls.clear()
         transitions.resume_task("default", previous.held)
         run_due()
-        self.assertCountEqual(previous.calls, ["held", "later", "after the batch"])
+        self.assertCountEqual(previous.calls, ["held", "later", "after the batch", "clean-up"])
         [batch] = Batch.about("invoices")
         self.assertEqual((batch.name, batch.progress().done), ("Invoices", 2))
         [collected] = enqueued(previous.collect, state="done")

@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+from django.db import connection
 from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, transitions
@@ -69,7 +70,8 @@ class QueuesTests(TestCase):
     def test_query_count_does_not_grow_with_queues(self):
         for number in range(20):
             Queue(f"q{number}").enqueue(1)
-        with self.assertNumQueries(7):
+        # PostgreSQL's shared plan needs settings, inside a savepoint.
+        with self.assertNumQueries(11 if connection.vendor == "postgresql" else 7):
             stats.Snapshot("default").queues()
 
 

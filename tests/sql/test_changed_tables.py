@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+from importlib import import_module
 from unittest import skipUnless
 
 from django.apps import apps
@@ -68,12 +69,13 @@ class NewerTablesTests(Quiet, TransactionTestCase):
     @contextlib.contextmanager
     def any_state(self):
         """Let a job be in a state that this release does not know."""
+        plain_check = import_module("django_nobroker.migrations.0022_plain_job_check")
         names = {"nobroker_job_state_known", "nobroker_job_end_dated"}
         constraints = [one for one in Job._meta.constraints if one.name in names]
         if connection.vendor == "postgresql":
-            call_command("migrate", "nobroker", "0020", verbosity=0)
-            self.addCleanup(call_command, "migrate", verbosity=0)
-        if connection.vendor == "sqlite":
+            # One check stands for all there.
+            execute(f"ALTER TABLE nobroker_job DROP CONSTRAINT {plain_check.NAME}")
+        elif connection.vendor == "sqlite":
             execute("PRAGMA ignore_check_constraints = ON")
         else:
             with connection.schema_editor() as editor:
@@ -87,7 +89,8 @@ class NewerTablesTests(Quiet, TransactionTestCase):
                 execute("PRAGMA ignore_check_constraints = OFF")
             else:
                 with connection.schema_editor() as editor:
-                    for constraint in constraints:
+                    plain_check.use_plain_check(None, editor)
+                    for constraint in constraints if connection.vendor == "mysql" else ():
                         editor.add_constraint(Job, constraint)
 
     def test_job_in_an_unknown_state_is_left_alone(self):

@@ -58,6 +58,7 @@ def write():
         later = note.using(batch=batch, queue_name="later").enqueue("later")
     collect.using(after=[now, later]).enqueue()
     note.using(after=batch).enqueue("after the batch")
+    note.using(after_ended=later).enqueue("clean-up")
     result = resumable.enqueue()
     held.enqueue()
     operate.pause_task("default", held)
