@@ -46,7 +46,7 @@ class BatchTests(BrowserTestCase):
         self.start("worker", "-m", "django", "nobroker_work", f"{handlers.__name__}:send_mail")
         self.see(page.get_by_role("link", name="1 dead")).to_be_visible()
         self.confirm(page, "Retry")
-        self.see(page.get_by_text("1 job is ready again.")).to_be_visible()
+        self.see(page.get_by_text("1 job is waiting to run.")).to_be_visible()
         self.confirm(page, "Skip dead jobs")
         self.see(page.locator(f"[data-key='{report.id}'] .nobroker-badge")).to_have_text("Done")
 

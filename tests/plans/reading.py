@@ -118,6 +118,10 @@ def columns_of(table, condition):
 def from_mysql(statement, rows):
     """Read EXPLAIN FORMAT=JSON, of MySQL or of MariaDB."""
     [[found]] = rows
+    # MariaDB doesn't escape the strings in a condition.
+    found = re.sub(
+        r'(?m)(?<="attached_condition": )"(.*)"(?=,?$)', lambda m: json.dumps(m[1]), found
+    )
     nodes = list(mysql_nodes(json.loads(found)))
     sorts = any("filesort" in node or node.get("using_filesort") for node in nodes)
     names = names_in(statement)
