@@ -31,6 +31,16 @@ class SaveTests(TestCase):
         job.save(update_fields=["subject"])
         self.assertEqual(fresh(job).subject, "order:7")
 
+    def test_save_after_only_writes_the_loaded_columns(self):
+        Queue().enqueue(1)
+        job = Job.objects.only("priority").get()
+        Queue().lease()
+        job.priority = 5
+        job.save()
+        self.assertEqual(Job.objects.values_list("priority", "state").get(), (5, "leased"))
+        with self.assertRaisesMessage(QueueError, "would undo"):
+            Job.objects.defer("payload_text").get().save()
+
 
 class DeleteTests(Quiet, TestCase):
     @mock.patch.object(log, "is_enabled", lambda: True)
