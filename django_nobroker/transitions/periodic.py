@@ -17,7 +17,7 @@ from typing import Any
 
 from django.conf import settings
 from django.db import IntegrityError, connections, transaction
-from django.db.models import F, Q, Value
+from django.db.models import Count, F, Q, Value
 
 from .. import conf, sql
 from ..clock import Ahead, Now
@@ -30,7 +30,7 @@ from ..values.recurrence import Times, key_of, slot_of
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
-from .times import database_time
+from .times import AGGREGATE_NOW, database_time
 
 logger = logging.getLogger("django_nobroker")
 
@@ -237,13 +237,22 @@ def add_schedule(alias: str, name: str, columns: Columns) -> None:
 def put_schedule(alias: str, name: str, columns: Columns) -> None:
     """Add or change a schedule; raise QueueError if the settings own it."""
     connection, row = connections[alias], Schedule.objects.using(alias).filter(pk=name)
-    # An unchanged schedule is not locked. But SQLite may refuse a transaction that reads first.
-    may_read = not (connection.in_atomic_block and sql.dialect(connection).has_single_writer)
-    if may_read and row.filter(from_settings=False, **columns).exists():
-        return
+    # SQLite may refuse a transaction that reads first. Its clock is that of this process.
+    if connection.in_atomic_block and sql.dialect(connection).has_single_writer:
+        now, is_new = datetime.now(UTC), False
+    else:
+        same = Count("pk", filter=Q(from_settings=False, **columns))
+        found = row.aggregate(now=AGGREGATE_NOW, rows=Count("pk"), same=same)
+        if found["same"]:
+            return
+        now, is_new = found["now"], not found["rows"]
 
     def write() -> None:
         new = _planned(now, name=name, **columns)
+        if is_new and connection.get_autocommit():
+            with suppress(IntegrityError):
+                row.bulk_create([new])
+                return
         with transaction.atomic(using=alias):
             # Unlike a SELECT, this also locks a name that has no row yet.
             sql.upsert(Schedule.objects.using(alias), [new], key=["name"], update=["overlap"])
@@ -252,8 +261,6 @@ def put_schedule(alias: str, name: str, columns: Columns) -> None:
                 raise _owned_by_settings(name)
             change_schedule(stored, columns)
 
-    # SQLite's clock is that of this process.
-    now = database_time(alias) if may_read else datetime.now(UTC)
     retry_on_conflict(alias, write)
 
 

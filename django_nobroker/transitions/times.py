@@ -10,10 +10,12 @@ from django.db.models.functions import Coalesce
 from ..clock import Now
 from ..models import PeriodicSetting
 
+# The time, in a form that `aggregate()` accepts.
+AGGREGATE_NOW = Coalesce(Max(Now()), Now())
+
 
 def database_time(alias: str) -> datetime:
     """Return the time of the database."""
     # The ORM needs a table. This one is small, and an aggregate returns a row even if it's empty.
-    found = PeriodicSetting.objects.using(alias).aggregate(now=Coalesce(Max(Now()), Now()))
-    now: datetime = found["now"]
+    now: datetime = PeriodicSetting.objects.using(alias).aggregate(now=AGGREGATE_NOW)["now"]
     return now
