@@ -40,7 +40,8 @@ def send(
     cannot be replaced, or the task is forwarded. Nothing is sent then. In a queryset, forwarded
     tasks are left out.
     """
-    from ..models import UNFINISHED
+    from .. import sql
+    from ..models import UNFINISHED, JobQuerySet
     from ..transitions import messages
 
     text = payloads.encode(value, f"message {checked_name(name)!r}")
@@ -49,8 +50,17 @@ def send(
     backend = backend_of(to)
     if is_immediate(backend):
         return int(backend.deliver_message(to, name, text, replace=replace))
-    alias, ids = _recipients(to, backend, using)
-    reached = messages.send(alias, ids, name, text, replace=replace)
+    if isinstance(to, JobQuerySet):
+        jobs = to.using(using) if using else to.for_write()
+        ids = set(jobs.values_list("pk", flat=True))
+        reached = messages.send(jobs.db, ids, name, text, replace=replace)
+    else:
+        pk, home = identify(to, backend)
+        alias = sql.database(using or home)
+        # A larger number is no ID, and the database would refuse it.
+        ids = {pk} if pk.bit_length() < 64 else set()
+        if not (reached := messages.send(alias, ids, name, text, replace=replace)):
+            _check_recipient(alias, pk)
     return sum(replace or state in UNFINISHED for state in reached.values())
 
 
@@ -84,17 +94,11 @@ def immediate_result(result_id: str) -> Any:
     return None
 
 
-def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]]:
-    """Return the database and the ids of the jobs."""
-    from .. import sql
-    from ..models import Job, JobQuerySet
+def _check_recipient(alias: str, pk: int) -> None:
+    """Raise an error if a job doesn't exist, or can take no message."""
+    from ..models import Job
     from ..tasks import forwarding
 
-    if isinstance(to, JobQuerySet):
-        jobs = to.using(using) if using else to.for_write()
-        return jobs.db, set(jobs.values_list("pk", flat=True))
-    pk, home = identify(to, backend)
-    alias = sql.database(using or home)
     found = Job.objects.using(alias).filter(pk=pk).values_list("task", "backend").first()
     if found is None:
         raise JobNotFound(
@@ -103,7 +107,6 @@ def _recipients(to: Any, backend: Any, using: str | None) -> tuple[str, set[int]
         )
     if reason := forwarding.obstacle(*found):
         raise QueueError(f"Cannot send to job {pk}, because {reason}.")
-    return alias, {pk}
 
 
 def _primary_of(alias: str) -> str:

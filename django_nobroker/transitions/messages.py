@@ -158,11 +158,12 @@ def not_replaceable(job: Job, name: str) -> QueueError:
 def _deliver_sent(alias: str, ids: Collection[int]) -> None:
     # The messages are committed, so an error here only leaves them to a worker.
     with suppress(Error):
-        for some in chunked(sorted(ids), CHUNK):
-            _deliver(alias, some)
+        delivered = {pk for some in chunked(sorted(ids), CHUNK) for pk in _deliver(alias, some)}
+        if len(ids) > CHUNK or delivered.issuperset(ids):
+            return
         # A worker locks a job only for moments, and would deliver the message a second later.
         left = Message.objects.using(alias).filter(delivered_at=None).values_list("job", flat=True)
-        for pause in PAUSES if len(ids) <= CHUNK else ():
+        for pause in PAUSES:
             if not (ids := list(left.filter(job__in=list(ids)))):
                 break
             time.sleep(pause)
@@ -186,25 +187,25 @@ def _undelivered(alias: str) -> sql.Precompiled:
     return sql.Precompiled.of(rows.order_by("job").values_list("job")[:CHUNK])
 
 
-def _deliver(alias: str, ids: Collection[int]) -> int:
-    """Deliver the messages of those of these jobs that aren't locked; return how many."""
+def _deliver(alias: str, ids: Collection[int]) -> set[int]:
+    """Deliver the messages of those of these jobs that aren't locked; return those that had any."""
     connection, found = connections[alias], duplicates.survivors(alias, ids)
     with sql.dialect(connection).read_committed(connection):
         locked = _lock(alias, {*found.values()}, skip_locked=True)
         # The messages of a job that was deleted go nowhere.
         targets = {pk: found.get(pk) for pk in ids if pk not in found or found[pk] in locked}
-        count = deliver_to(alias, targets)
+        delivered = deliver_to(alias, targets)
         # A round may have merged some since they were looked up.
         hand_over(alias, {pk: into for pk, into in locked.items() if into})
-    return count
+    return delivered
 
 
-def deliver_to(alias: str, targets: Mapping[int, int | None]) -> int:
+def deliver_to(alias: str, targets: Mapping[int, int | None]) -> set[int]:
     """Deliver the messages of some jobs, each to a job that this transaction has locked."""
     connection, rows = connections[alias], Message.objects.using(alias)
     waiting = rows.filter(job__in=list(targets), delivered_at=None)
     if not (ids := list(waiting.values_list("pk", flat=True))):
-        return 0
+        return set()
     waiting = rows.filter(pk__in=ids, delivered_at=None).order_by("pk")
     # A locked one is being replaced.
     skip = connection.features.has_select_for_update_skip_locked
@@ -217,19 +218,21 @@ def deliver_to(alias: str, targets: Mapping[int, int | None]) -> int:
     ]
     _store(alias, steps)
     rows.filter(pk__in=[pk for pk, *_ in found]).update(value=None, delivered_at=Now())
-    return len(found)
+    return {job for _, job, _ in found}
 
 
 def _lock(alias: str, ids: Collection[int], *, skip_locked: bool = False) -> dict[int, int | None]:
     """Lock jobs; return those that were locked, each with the job that it is merged into."""
     connection = connections[alias]
     dialect, jobs = sql.dialect(connection), Job.objects.using(alias).all()
-    if connection.features.has_select_for_update:
-        ids = dialect.lock_jobs(connection, ids, skip_locked=skip_locked)
+    read = partial(dialect.read_jobs, connection, ("id", "merged_into"))
+    found = None
+    if skip_locked and connection.features.has_select_for_update:
+        ids = found = dict(read(ids, lock=True))
     # A write, because a lock alone lets a REPEATABLE READ transaction that waited for it go on
     # with a snapshot that lacks the message. It also takes SQLite's lock before any read.
     dialect.update(jobs, list(ids), {"fence": F("fence")})
-    return dict(dialect.with_ids(jobs, list(ids)).values_list("pk", "merged_into"))
+    return dict(read(ids)) if found is None else found
 
 
 def _store(alias: str, messages: Sequence[Step]) -> None:
