@@ -8,12 +8,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from django.db.models import Max, Min
+from django.db.models import Max, Min, Model
 
 from .. import conf, transitions
 from ..clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
-from ..models import HEARTBEAT_EVERY, AttemptLog, Step, WorkerProcess
+from ..models import (
+    HEARTBEAT_EVERY,
+    AttemptLog,
+    BatchRecord,
+    Job,
+    Message,
+    Minute,
+    QueueControl,
+    Step,
+    WorkerProcess,
+)
 from ..sql.optional_tables import optional_table, short_lock_waits
 from ..transitions import retention
 from ..transitions.retention import FULL_SEARCH_EVERY, PruneWindow
@@ -31,6 +41,7 @@ class Cleanup(NamedTuple):
 
     # Handles a batch in a database, and returns something true if there may be more.
     run: Callable[[str], object]
+    model: type[Model]
     # What it does, for the log.
     activity: str
     # Seconds between two runs.
@@ -87,18 +98,24 @@ def _forget_workers(alias: str) -> None:
     silent.exclude(quiet_until__gte=Now()).delete()
 
 
-DELIVERY = Cleanup(transitions.messages.deliver, "delivering messages", every=1.0)
+DELIVERY = Cleanup(transitions.messages.deliver, Message, "delivering messages", every=1.0)
 
 
 def cleanups() -> tuple[Cleanup, ...]:
     """Return the cleanups for one worker. They remember what that worker has searched."""
     return (
-        Cleanup(partial(_prune_jobs, PruneWindow()), "deleting old jobs", every=10.0),
-        Cleanup(_PruneSteps(), "deleting old checkpoints", every=60.0),
-        Cleanup(_PruneLogs(), "deleting old logs", every=10.0, is_optional=True),
-        Cleanup(transitions.messages.prune, "deleting old messages", every=600.0),
-        Cleanup(transitions.batches.prune, "deleting old batches", every=3600.0),
-        Cleanup(transitions.pauses.forget_ended, "deleting ended pauses", every=10.0),
-        Cleanup(_forget_workers, "deleting offline workers", every=60.0, any_environment=True),
-        Cleanup(forget_minutes, "deleting old counts", every=60.0, is_optional=True),
+        Cleanup(partial(_prune_jobs, PruneWindow()), Job, "deleting old jobs", every=10.0),
+        Cleanup(_PruneSteps(), Step, "deleting old checkpoints", every=60.0),
+        Cleanup(_PruneLogs(), AttemptLog, "deleting old logs", every=10.0, is_optional=True),
+        Cleanup(transitions.messages.prune, Message, "deleting old messages", every=600.0),
+        Cleanup(transitions.batches.prune, BatchRecord, "deleting old batches", every=3600.0),
+        Cleanup(transitions.pauses.forget_ended, QueueControl, "deleting ended pauses", every=10.0),
+        Cleanup(
+            _forget_workers,
+            WorkerProcess,
+            "deleting offline workers",
+            every=60.0,
+            any_environment=True,
+        ),
+        Cleanup(forget_minutes, Minute, "deleting old counts", every=60.0, is_optional=True),
     )

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from django.db import Error, connections, transaction
+from django.db.models import Model
 
 from . import dialect
 from .codes import sqlstate
@@ -43,3 +44,14 @@ def optional_table(alias: str) -> Iterator[None]:
     except Error as error:
         if not is_inaccessible(error):
             raise
+
+
+def empty_tables(alias: str, models: Sequence[type[Model]]) -> Sequence[type[Model]]:
+    """Return those of these models that have no rows; none if one of them is inaccessible."""
+    connection = connections[alias]
+    tables = [connection.ops.quote_name(model._meta.db_table) for model in models]
+    has_rows = [True] * len(models)
+    with optional_table(alias), connection.cursor() as cursor:
+        cursor.execute("SELECT " + ", ".join(f"EXISTS (SELECT 1 FROM {one})" for one in tables))
+        has_rows = cursor.fetchone()
+    return [model for model, has in zip(models, has_rows, strict=True) if not has]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from django.db.models import Exists, Max, Min, OuterRef, Q
+from django.db.models import Exists, Min, OuterRef, Q
 
 from .. import transitions
 from ..clock import Now
@@ -58,9 +58,9 @@ class Delays:
 
     def skip(self) -> bool:
         """Make the next jobs due; return whether a worker has to run again."""
-        new = self._all.filter(pk__gt=self._last_id)
-        self._skipped |= dict.fromkeys(new.values_list("pk", flat=True), self._latest)
-        self._last_id = new.aggregate(pk=Max("pk"))["pk"] or self._last_id
+        new = list(self._all.filter(pk__gt=self._last_id).values_list("pk", flat=True))
+        self._skipped |= dict.fromkeys(new, self._latest)
+        self._last_id = max(new, default=self._last_id)
         delayed = self._of_served_queues(self._jobs)
         until = self._next_time(delayed)
         # In this order: a delay that ends between the two calls is found by the second.
