@@ -12,7 +12,9 @@ from typing import Any, Literal, NamedTuple
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import OuterRef, Subquery
 from django.db.models.constants import OnConflict
+from django.db.models.functions import Length
 
 from ..clock import Now
 from ..models import Job, KeyControl, State, Ticket
@@ -67,6 +69,13 @@ class Holders(NamedTuple):
     newest: int | None
     # For reservations, the period of the oldest.
     period: float | None
+
+
+class JobResult(NamedTuple):
+    """For `update_tickets`: the result of a ticket's job, which the database copies."""
+
+    # A longer one becomes NULL.
+    longest: int | None = None
 
 
 def read_tickets(
@@ -150,6 +159,32 @@ def gates_with(
     clauses = f" WHERE {condition} AND state IN ({placeholders(states)}) ORDER BY gate"
     params += map(str, states)
     return {gate for (gate,) in select(connection, Ticket, ("gate",), clauses, params)}
+
+
+def read_dependants(
+    dialect: Dialect,
+    connection: BaseDatabaseWrapper,
+    gates: Collection[str],
+    kinds: Collection[str],
+    after: int,
+    most: int,
+) -> list[int]:
+    """Return the first ids above `after` of the jobs that wait at these gates, or have done so."""
+    condition, params = dialect.one_of_texts("gate", gates)
+    table, states = connection.ops.quote_name(Ticket._meta.db_table), Ticket.DEPENDANT_STATES
+    query = f"""SELECT DISTINCT job FROM {table} WHERE {condition} AND job > {after:d}
+AND kind IN ({placeholders(kinds)}) AND state IN ({placeholders(states)})
+ORDER BY job {connection.ops.limit_offset_sql(0, most)}"""
+    return [job for (job,) in fetch(connection, query, [*params, *map(str, (*kinds, *states))])]
+
+
+def read_memberships(
+    dialect: Dialect, connection: BaseDatabaseWrapper, jobs: Iterable[int]
+) -> list[tuple[str, str]]:
+    """Return the gate and the state of each member ticket of these jobs."""
+    condition, params = dialect.one_of("job", jobs)
+    clauses = f" WHERE {condition} AND kind = '{Ticket.Kind.MEMBER}' ORDER BY job"
+    return select(connection, Ticket, ("gate", "state"), clauses, params)
 
 
 def count_holders(
@@ -279,19 +314,38 @@ def update_tickets(connection: BaseDatabaseWrapper, changes: Mapping[int, dict[s
         for pk in chunk:
             for name, value in changes[pk].items():
                 columns.setdefault(name, {}).setdefault(value, []).append(pk)
-        sets, params = [], []
+        sets = []
+        params: list[Any] = []
         for name, groups in columns.items():
-            if [*groups.values()] == [chunk]:
-                sets.append(f"{quote(name)} = %s")
-            else:
-                cases = " ".join(f"WHEN id IN ({_listed(pks)}) THEN %s" for pks in groups.values())
-                sets.append(f"{quote(name)} = CASE {cases} ELSE {quote(name)} END")
-            field: Any = Ticket._meta.get_field(name)
-            params += [field.get_db_prep_value(value, connection) for value in groups]
+            cases = []
+            for value, pks in groups.items():
+                new, values = _new_value(connection, name, value)
+                cases.append(f"WHEN id IN ({_listed(pks)}) THEN {new}")
+                params += values
+            if [*groups.values()] != [chunk]:
+                new = f"CASE {' '.join(cases)} ELSE {quote(name)} END"
+            sets.append(f"{quote(name)} = {new}")
         table = quote(Ticket._meta.db_table)
         with connection.cursor() as cursor:
             query = f"UPDATE {table} SET {', '.join(sets)} WHERE id IN ({_listed(chunk)})"
             cursor.execute(query, params)
+
+
+def _new_value(connection: BaseDatabaseWrapper, name: str, value: Any) -> tuple[str, Sequence[Any]]:
+    if isinstance(value, JobResult):
+        return _job_result(connection.alias, value.longest)
+    field: Any = Ticket._meta.get_field(name)
+    return "%s", [field.get_db_prep_value(value, connection)]
+
+
+@lru_cache
+def _job_result(alias: str, longest: int | None) -> tuple[str, Sequence[Any]]:
+    results = Job.objects.filter(pk=OuterRef("job")).values("result")
+    if longest is not None:
+        results = results.alias(size=Length("result")).filter(size__lte=longest)
+    compiler: Any = Ticket.objects.using(alias).all().query.get_compiler(alias)
+    query, params = compiler.compile(Subquery(results).resolve_expression(compiler.query))
+    return query, params
 
 
 def insert_tickets(connection: BaseDatabaseWrapper, tickets: Sequence[Ticket]) -> None:

@@ -48,7 +48,7 @@ class RoundTests(Fast, TestCase):
 
     def test_dependant(self):
         self.queue.enqueue("child", after=self.queue.enqueue("parent"))
-        self.assert_round_takes(15)
+        self.assert_round_takes(12)
 
 
 @tag("exhaustive", "locks")

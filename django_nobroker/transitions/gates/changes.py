@@ -138,7 +138,6 @@ class Changes:
     def _reset(self) -> None:
         self._created: list[Ticket] = []
         self._updated: dict[int, dict[str, Any]] = defaultdict(dict)
-        self._results: dict[Any, list[int]] = defaultdict(list)
         self._deleted: set[int] = set()
         self._marked: list[int] = []
         self._placed: set[Entry] = set()
@@ -243,9 +242,9 @@ class Changes:
             self.touch(ticket, vacated=ticket.state in (Ticket.State.HOLDING, Ticket.State.DEAD))
             self.update(ticket, state=state)
 
-    def set_result(self, ticket: Ticket, result: Any) -> None:
-        """Store a member's result, which is a text or an expression."""
-        self._results[result].append(ticket.id)
+    def set_result(self, ticket: Ticket, result: sql.JobResult | str | None) -> None:
+        """Store a member's result."""
+        self._updated[ticket.id]["result"] = result
 
     def delete(self, ticket: Ticket) -> None:
         """Delete a ticket."""
@@ -292,8 +291,6 @@ class Changes:
     def _flush_tickets(self) -> None:
         updated = {pk: values for pk, values in self._updated.items() if pk not in self._deleted}
         sql.update_tickets(self.connection, updated)
-        for result, ids in self._results.items():
-            self.tickets.filter(pk__in=ids).update(result=result)
         if self._deleted:
             self.dialect.delete_rows(self.connection, Ticket, self._deleted)
         if not self._created:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import timedelta
-from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING
 
-from django.db.models import OuterRef, Subquery
-from django.db.models.functions import Length
-
 from ...exceptions import DependencyCancelled
-from ...models import Job, State, Ticket
-from ...sql import Line
+from ...models import State, Ticket
+from ...models.tickets import BATCH_PREFIX
+from ...sql import JobResult, Line
 from ...values.chunks import chunked
 from . import joining, reservations
 from .changes import RETRY_AFTER, Changes, Entry
@@ -31,16 +28,6 @@ KEEP_MEMBERS = timedelta(days=1)
 SMALL = 1000
 # Gates per query.
 CHUNK = 500
-
-
-# Cached, because a round updates the tickets that get the same expression in one statement.
-@cache
-def _job_result(*, only_small: bool = False) -> Subquery:
-    """Return the result of a ticket's job, to be copied without passing through Python."""
-    results = Job.objects.filter(pk=OuterRef("job")).values("result")
-    if only_small:
-        results = results.alias(size=Length("result")).filter(size__lte=SMALL)
-    return Subquery(results)
 
 
 class Members:
@@ -72,8 +59,8 @@ class Members:
     def _copy_result(
         self, entry: Entry, events: list[Ticket], tickets: list[Ticket], *, is_stored: bool
     ) -> None:
-        whole: object = _job_result()
-        small: object = _job_result(only_small=True)
+        whole: JobResult | str = JobResult()
+        small: JobResult | str | None = JobResult(longest=SMALL)
         if entry.state is None:
             # Not only the last event: that of an operator's delete has no result.
             ids = [event.id for event in events if event.state == DONE]
@@ -121,17 +108,29 @@ def open_dependencies(tracker: Tracker, gates: list[Ticket], share: int) -> None
     """Let dependants pass once their members have ended, or cancel them."""
     changes = tracker.changes
     # Waiters before members: a batch that commits in between must not appear to be empty.
-    lines = [Line(one.gate, kind, WAITING) for one, kind in product(gates, Ticket.DEPENDENT)]
-    decided = _decide(changes, changes.read_lines(lines))
+    lines = [Line(one.gate, kind, WAITING, 2) for one, kind in product(gates, Ticket.DEPENDENT)]
+    heads = changes.read_lines(lines)
+    decided = _decide(changes, heads)
     joined = joining.lock_batches(changes.alias, {line.gate for line in decided})
     for ticket in gates:
         if ticket.gate in joined:
             changes.touch_at(ticket, changes.now + RETRY_AFTER)
     # The ticket of a cancelled or dead member is stale if its job has been requeued since.
     tracker.load(pk for members in decided.values() for pk in members.values())
-    lines = [one._replace(length=share) for one in decided if one.gate not in joined]
-    found = tracker.waiters(_without_running_parents(changes, lines))
-    for line, members in _decide(changes, found).items():
+    lines = _without_running_parents(changes, [one for one in decided if one.gate not in joined])
+    # In a chain, each line has one waiter, whose parents are done. Only a batch gets new members.
+    is_chain = not any(
+        heads[one][1:] or decided[one] or one.gate.startswith(BATCH_PREFIX) for one in lines
+    )
+    if is_chain:
+        found = tracker.still_waiting({line: heads[line] for line in lines})
+    else:
+        found = tracker.waiters([line._replace(length=share) for line in lines])
+    if is_chain and changes.touched.keys().isdisjoint(line.gate for line in found):
+        decided = {line: {} for line in found}
+    else:
+        decided = _decide(changes, found)
+    for line, members in decided.items():
         if not all(_has_ended(tracker, pk, state) for state, pk in members.items()):
             changes.touch(found[line][0][1])
             continue
@@ -167,8 +166,10 @@ def _without_running_parents(changes: Changes, lines: list[Line]) -> list[Line]:
 
 def _gates_behind(changes: Changes, jobs: Collection[int]) -> set[str]:
     """Return the gates that wait for these jobs, or for the jobs that were cancelled after them."""
+    if not jobs:
+        return set()
     members = changes.tickets.filter(kind=Kind.MEMBER).values_list("gate", flat=True).distinct()
-    todo = set(members.filter(job__in=jobs)) if jobs else set()
+    todo = set(members.filter(job__in=jobs))
     seen = set(todo)
     while todo:
         found: set[str] = set()

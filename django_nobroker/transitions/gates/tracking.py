@@ -67,8 +67,12 @@ class Tracker:
 
     def waiters(self, lines: list[Line]) -> dict[Line, list[Waiter]]:
         """Return the jobs that still wait in each line. Nobody overtakes a locked job."""
+        return self.still_waiting(self.changes.read_lines(lines))
+
+    def still_waiting(self, lines: Mapping[Line, list[int]]) -> dict[Line, list[Waiter]]:
+        """Like `waiters`, for lines that have been read."""
         found, left = {}, self.size
-        for line, ids in self.changes.read_lines(lines).items():
+        for line, ids in lines.items():
             if left > 0:
                 found[line], left = ids, left - len(ids)
             else:
