@@ -24,7 +24,6 @@ from ..display import cells
 from ..navigation import Bar
 from ..pages import BaseAdmin
 from . import visibility, wording
-from .kinds import DISPLAYS
 from .links import Button, Links
 
 # Up to N rows of each kind are shown, until the user asks for more.
@@ -70,7 +69,7 @@ def context(
         for one in _in_steady_order([*same], most)
     ]
     jobs = _failed_jobs(
-        pages, request, [one.job for one in shown if one.job and DISPLAYS[one.kind].shows_error]
+        pages, request, [one.job for one in shown if one.job and one.kind.display.shows_error]
     )
     _count_blocked(request, shown)
     links = Links(pages)
@@ -95,7 +94,7 @@ def context(
 
 def _count_blocked(request: HttpRequest, findings: Sequence[Finding]) -> None:
     """Count a held task's blocked jobs as its list does, including those at its other gates."""
-    held = [one for one in findings if one.task and DISPLAYS[one.kind].target == Status.BLOCKED]
+    held = [one for one in findings if one.task and one.kind.display.target == Status.BLOCKED]
     if not held:
         return
     counts = task_jobs.count(databases.current(), scanning.scan_limit(request))
@@ -132,7 +131,7 @@ def _in_steady_order(findings: list[Finding], most: int) -> list[Finding]:
 
 def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
     kind, now = one.kind, datetime.now(UTC)
-    shows_error = DISPLAYS[kind].shows_error
+    shows_error = kind.display.shows_error
     words, (name, caption) = wording.words(one, now), _names(one)
     figure = cells.link(links.figure(one), words.figure)
     if one.task and kind.about == "queue":

@@ -1,7 +1,7 @@
 """The health check: one list of findings for the admin, the command and the URLs.
 
 Start with `findings` and `verdict`. The checks are in a module for each subject, and share what
-they read through `facts`. `sentences` words the findings for a terminal.
+they read through `facts`. `sentences` fills in the messages for a terminal.
 """
 
 from .facts import Depth, Facts
