@@ -16,6 +16,7 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.models import ADDITION, DELETION
 from django.contrib.admin.utils import quote, unquote
 from django.db import DatabaseError, transaction
+from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils import timezone
 from django.utils.functional import cached_property
@@ -391,11 +392,11 @@ class ScheduleAdmin(BaseAdmin):
         if message:
             journal.record(request, [(obj, json.dumps(message))])
 
-    def log_deletions(self, request: HttpRequest, queryset: Any) -> Any:
+    def log_deletions(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> Any:
         journal.record(request, [(each, "") for each in queryset], flag=DELETION)
 
     @admin.action(description=gettext_lazy("Run now"), permissions=["run"])
-    def run_now(self, request: HttpRequest, queryset: Any) -> None:
+    def run_now(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> None:
         """Enqueue a job for each; their slots stay as they are."""
 
         def check(locked: Schedule) -> None:
@@ -408,7 +409,7 @@ class ScheduleAdmin(BaseAdmin):
         self._do(request, queryset, run, _("Enqueued"), unfinished)
 
     @admin.action(description=gettext_lazy("Pause"), permissions=["pause"])
-    def pause(self, request: HttpRequest, queryset: Any) -> None:
+    def pause(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> None:
         """Stop them until they are resumed."""
         user = request.user.get_username()[:KEY_LENGTH]
 
@@ -418,7 +419,7 @@ class ScheduleAdmin(BaseAdmin):
         self._do(request, queryset, pause, _("Paused"), _("Already paused"))
 
     @admin.action(description=gettext_lazy("Resume"), permissions=["pause"])
-    def resume(self, request: HttpRequest, queryset: Any) -> None:
+    def resume(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> None:
         """Resume them from their next slots."""
 
         def resume(alias: str, schedule: Schedule) -> bool:
@@ -428,7 +429,12 @@ class ScheduleAdmin(BaseAdmin):
         self._do(request, queryset, resume, _("Resumed"), _("Not paused"))
 
     def _do(
-        self, request: HttpRequest, queryset: Any, change: Any, done: str, not_done: str
+        self,
+        request: HttpRequest,
+        queryset: QuerySet[Schedule],
+        change: Any,
+        done: str,
+        not_done: str,
     ) -> None:
         """Apply `change` to each schedule, log it, and report the changed and the skipped."""
         alias = databases.current()

@@ -17,13 +17,13 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
 from .. import sql
-from ..clock import Now
 from ..models import Job
 from ..reports.access import is_hidden, may
 from ..reports.figures import moment
 from ..reports.jobs.states import status_of
 from ..tasks.databases import job_databases
 from ..values.keys import subject_of
+from .annotated import with_time
 from .display import cells
 
 if TYPE_CHECKING:
@@ -67,8 +67,8 @@ class RelatedJobsMixin(_Base):
     def jobs_about_it(self, obj: Model) -> SafeString:
         """Return the table of jobs."""
         about = Job.objects.using(sql.database()).about(subject_of(obj) or "")
-        read = about.annotate(now=Now()).defer("payload_text", "last_error", "result")
-        jobs: list[Any] = list(read[: self.jobs_shown + 1])
+        read = with_time(about).defer("payload_text", "last_error", "result")
+        jobs = list(read[: self.jobs_shown + 1])
         rows = [
             {
                 "job": job,

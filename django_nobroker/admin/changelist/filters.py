@@ -13,7 +13,7 @@ from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.db import connections
-from django.db.models import CharField, Exists, OuterRef, Q, Value
+from django.db.models import CharField, Exists, OuterRef, Q, QuerySet, Value
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils import timezone
@@ -23,11 +23,11 @@ from django.utils.translation import gettext_lazy
 
 from ... import conf, sql
 from ...exceptions import QueueError
-from ...models import SETTLED, Batch, BatchRecord, DeadLetter, JobQuerySet, Ticket
+from ...models import SETTLED, Batch, BatchRecord, DeadLetter, Job, Ticket
 from ...models.batches import is_batch_id
 from ...models.conditions import InArray, InIds, PerRow
 from ...models.job import has_subject
-from ...models.membership import Among
+from ...models.membership import Among, MemberOf
 from ...models.tickets import BATCH_PREFIX
 from ...reports import batches
 from ...reports.errors import causes
@@ -39,6 +39,7 @@ from ...reports.search.word_search import WordSearch
 from ...values.keys import whole_number_in
 from .. import databases
 from ..display.cells import breakable
+from ..pages import BaseAdmin
 from .scanning import scan_limit
 
 # Choices come from the newest N jobs; the grouped view finds the others.
@@ -66,7 +67,7 @@ class JobFilter(SimpleListFilter):
     is_cut = False
     is_invalid = False
 
-    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         """Select nothing for an invalid value. Without the filter, an action would reach all."""
         try:
             return self.apply(request, queryset)
@@ -74,7 +75,7 @@ class JobFilter(SimpleListFilter):
             self.is_invalid = True
             return queryset.filter(Among([]))
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         """Return the jobs that match, or raise IncorrectLookupParameters."""
         raise NotImplementedError
 
@@ -113,7 +114,7 @@ class OneOf(JobFilter):
         """Return choices to offer in addition to those of the newest jobs."""
         return set()
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         value = self.value()
         return queryset if value is None else queryset.filter(**{self.column: value})
 
@@ -131,7 +132,7 @@ class ByQueue(OneOf):
             return set()
         return set(letters.values_list("queue", flat=True).distinct())
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         value = self.value()
         if value is None:
             return queryset
@@ -157,7 +158,7 @@ class ByTask(OneOf):
     parameter_name = column = "task"
     place = 1
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         if ROW in request.GET and (name := self.value()) is not None:
             # Value() leaves out the task's other names, which have rows of their own.
             return queryset.filter(task=Value(name))
@@ -191,7 +192,7 @@ class ByCause(JobFilter):
     def label(self, name: str) -> str:
         return _("Other causes") if name.startswith("not") else _("No jobs left")
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         valid = rf"{self._KEY}|not(\.{self._KEY}){{1,{causes.MOST_SHOWN}}}"
         if (chosen := self.value()) is not None and not re.fullmatch(valid, chosen):
             raise IncorrectLookupParameters
@@ -227,11 +228,11 @@ class BySubject(JobFilter):
     parameter_name = "subject"
     by_index = True
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         chosen = self.value()
         return queryset if chosen is None else self.narrow(queryset, chosen)
 
-    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+    def narrow(self, jobs: QuerySet[Job], chosen: str) -> QuerySet[Job]:
         """Return the jobs that match the chosen value."""
         return jobs.filter(has_subject(chosen))
 
@@ -252,10 +253,10 @@ class ByBatch(BySubject):
             records += batches.records_of(alias, [chosen])
         return [(one.pk, batches.summary(one, Counter()).title) for one in records]
 
-    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+    def narrow(self, jobs: QuerySet[Job], chosen: str) -> QuerySet[Job]:
         if not is_batch_id(chosen):
             raise IncorrectLookupParameters
-        return jobs.in_batch(Batch(chosen, using=jobs.db))
+        return jobs.filter(MemberOf(Batch(chosen, using=jobs.db).gate))
 
 
 class BySkipped(JobFilter):
@@ -265,7 +266,7 @@ class BySkipped(JobFilter):
     parameter_name = "skipped"
     by_index = True
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         if self.value() not in ("yes", "no"):
             raise IncorrectLookupParameters
         own = Ticket.objects.filter(job=OuterRef("pk"))
@@ -279,7 +280,7 @@ class ByAwaited(BySubject):
     title = gettext_lazy("dependency")
     parameter_name = "after"
 
-    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+    def narrow(self, jobs: QuerySet[Job], chosen: str) -> QuerySet[Job]:
         if is_batch_id(chosen):
             waiting = Ticket.objects.filter(
                 gate=Batch(chosen, using=jobs.db).gate, state__in=Ticket.DEPENDANT_STATES
@@ -296,7 +297,7 @@ class ByDependant(BySubject):
     title = gettext_lazy("dependant")
     parameter_name = "parent_of"
 
-    def narrow(self, jobs: JobQuerySet, chosen: str) -> JobQuerySet:
+    def narrow(self, jobs: QuerySet[Job], chosen: str) -> QuerySet[Job]:
         own = Ticket.objects.filter(job=_job_id(chosen), kind__in=Ticket.DEPENDENT)
         return jobs.filter(InIds("pk", _at_gates_of(own, Ticket.MEMBER_STATES).values("job")))
 
@@ -332,7 +333,7 @@ class ByState(JobFilter):
             values[states.FILTERS[chosen]] = chosen
         return [(value, label) for label, value in values.items()]
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         if (chosen := self.value()) is None:
             return queryset
         if chosen not in states.FILTERS:
@@ -359,7 +360,7 @@ class ByDay(JobFilter):
                 days.append(day)
         return [(day.isoformat(), date_format(day, "D, N j")) for day in days]
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         if (chosen := self.value()) is None:
             return queryset
         start = datetime.combine(_day(chosen), datetime.min.time())
@@ -394,7 +395,7 @@ class Since(JobFilter):
         is_ambiguous = time.replace(fold=0).utcoffset() != time.replace(fold=1).utcoffset()
         return f"{text} {time.tzname()}" if is_ambiguous else text
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         if (chosen := self.value()) is None:
             return queryset
         if (time := local_time(chosen)) is None:
@@ -422,7 +423,7 @@ class SearchedFrom(Since):
         pk, _separator, end = name.partition("_")
         return super().label(end) or _("job %s") % pk
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         pk, _separator, end = (self.value() or "").partition("_")
         searched = Q(pk__gte=_job_id(pk))
         if end:
@@ -441,7 +442,7 @@ class FailedSince(Since):
     parameter_name = "failed_since"
     _match: Match | None = None
 
-    def apply(self, request: HttpRequest, queryset: Any) -> Any:
+    def apply(self, request: HttpRequest, queryset: QuerySet[Job]) -> QuerySet[Job]:
         # One attempt must lie within both bounds, so the first filter applies them together.
         given = {name: local_time(text) for name in FAILED if (text := request.GET.get(name))}
         if self.parameter_name != next(iter(given), None):
@@ -504,12 +505,11 @@ def _day(text: str) -> date:
     return day
 
 
-def newest_names(request: HttpRequest, pages: Any) -> Names:
+def newest_names(request: HttpRequest, pages: BaseAdmin) -> Names:
     """Return (queue, task, error class) of the newest jobs, cached per request."""
     kept: dict[str, Names] = request.__dict__.setdefault("_nobroker_seen", {})
-    if pages.opts.model_name not in kept:
-        jobs = pages.get_queryset(request).order_by(*pages.ordering)
-        kept[pages.opts.model_name] = set(
-            jobs.values_list("queue", "task", "error_class")[:SAMPLE_SIZE]
-        )
-    return kept[pages.opts.model_name]
+    model = pages.opts.label
+    if model not in kept:
+        jobs = pages.get_queryset(request).order_by(*pages.ordering or ())
+        kept[model] = set(jobs.values_list("queue", "task", "error_class")[:SAMPLE_SIZE])
+    return kept[model]

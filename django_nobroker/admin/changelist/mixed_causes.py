@@ -6,15 +6,18 @@ It reads a limited number of errors, so its counts cover only the jobs that it h
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db.models import Q
 from django.http import HttpRequest
 
-from ...models import State
+from ...models import JobQuerySet, State
 from ...reports.errors import causes
 from . import scanning
 from .groups import MOST_LETTERS
+
+if TYPE_CHECKING:
+    from .lists import JobListAdmin
 
 # Up to N errors are read, an equal number for each queue, task and error class.
 MOST_READ = 600
@@ -46,7 +49,7 @@ class Mix(NamedTuple):
         return [max(cause.ids) for cause in self.shown]
 
 
-def read_causes(pages: Any, request: HttpRequest, jobs: Any, count: int) -> Mix:
+def read_causes(pages: JobListAdmin, request: HttpRequest, jobs: JobQuerySet, count: int) -> Mix:
     """Return the causes of `count` jobs. The result is empty unless there are several."""
     chosen = request.GET.get("cause", "")
     # Without the other jobs of its group, one cause may look like several.

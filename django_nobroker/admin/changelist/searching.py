@@ -7,6 +7,7 @@ from typing import Any
 
 from django.db.models import Q
 
+from ...models import JobQuerySet
 from ...models.membership import Among
 from ...reports.search import text_search
 from ...reports.search.word_search import WordSearch
@@ -44,14 +45,14 @@ class ListSearch:
     is_grouped: bool
     has_cause: bool
 
-    def run(self, jobs: Any, window: Any) -> tuple[Q, Coverage]:
+    def run(self, jobs: JobQuerySet, window: JobQuerySet) -> tuple[Q, Coverage]:
         """Return the condition for the matches among `jobs`. `window` has the newest of them."""
         try:
             return self._run(jobs, window)
         except text_search.SearchFailed:
             return Q(Among([])), Coverage(has_failed=True)
 
-    def _run(self, jobs: Any, window: Any) -> tuple[Q, Coverage]:
+    def _run(self, jobs: JobQuerySet, window: JobQuerySet) -> tuple[Q, Coverage]:
         wanted = self.wanted
         named = wanted.by_index(jobs, with_attempts=self.with_attempts, until=self.until)
         ends = dict(window.values_list("pk", "finished_at")[: self.most + 1])
@@ -76,7 +77,7 @@ class ListSearch:
             window = window.filter(Among(read))
         return named | wanted.by_text(window, read, with_attempts=self.with_attempts), coverage
 
-    def _ids_to_read(self, window: Any, newest: list[int]) -> list[int]:
+    def _ids_to_read(self, window: JobQuerySet, newest: list[int]) -> list[int]:
         """Return the newest N jobs, and the newest N with a failed attempt, which may be older."""
         ids = newest[: self.most]
         if self.with_attempts and len(newest) > self.most:

@@ -7,8 +7,6 @@ even if it is back in that state: a second retry would repeat its work.
 
 from __future__ import annotations
 
-from typing import Any
-
 from django.contrib import messages
 from django.contrib.admin.models import DELETION
 from django.http import Http404, HttpRequest, HttpResponse
@@ -23,6 +21,7 @@ from ...reports.jobs.states import status_of
 from ...transitions import termination
 from ...transitions.moves import REPLACED
 from .. import dependants
+from ..annotated import TimedJob
 from ..display import cells
 from ..operations import (
     CANCEL,
@@ -46,7 +45,7 @@ OPERATIONS = {
 }
 
 
-def offered(request: HttpRequest, job: Any) -> list[Operation]:
+def offered(request: HttpRequest, job: TimedJob) -> list[Operation]:
     """Return what this user may do to a job as it is now."""
     # A job that waits for a message would only wait again.
     is_due = job.due_at <= job.now or steps.awaited(job) is not None

@@ -94,7 +94,7 @@ def _blank_form(request: HttpRequest, job: Job) -> MessageForm:
     return MessageForm(job, initial={"name": "" if is_masked else name})
 
 
-def _send(request: HttpRequest, job: Any, name: str, value: str, replace: bool = False) -> None:
+def _send(request: HttpRequest, job: Job, name: str, value: str, replace: bool = False) -> None:
     with transaction.atomic(using=job._state.db):
         reached = messages.send(job._state.db, [job.pk], name, value, replace=replace)
         if (state := next(iter(reached.values()), None)) is not None:

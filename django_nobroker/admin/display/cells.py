@@ -18,6 +18,7 @@ from ...reports.figures import Moment
 from ...reports.jobs.states import Status
 from ...reports.jobs.summaries import crash_note
 from ...values.recurrence import slot_of
+from ..annotated import ListedJob
 
 MAY_BREAK = SafeString("<wbr>")
 _BETWEEN_WORDS = re.compile(r"(?<=[._:])(?=[^._:\d])")
@@ -54,13 +55,13 @@ def job_name(job: Job) -> str:
     return f"#{job.pk} ({name})" if name else f"#{job.pk}"
 
 
-def key(job: Any) -> str:
+def key(job: ListedJob) -> str:
     """Return a summarized job's key, without the subject that a periodic job's key starts with."""
-    shown: str = job.masked_names["job_id"] or ""
+    shown = job.masked_names["job_id"] or ""
     return shown.removeprefix(f"{job.masked_names['subject']} ") if slot_of(job.job_id) else shown
 
 
-def call(name: str, job: Any) -> SafeString:
+def call(name: str, job: ListedJob) -> SafeString:
     """Return a name, which may be empty, and the arguments of a summarized job in brackets."""
     text = job.summary.arguments
     # The placeholder for a large payload already has brackets.
@@ -93,7 +94,7 @@ def when(moment: Moment) -> SafeString:
     return two_lines(moment.away, moment.short)
 
 
-def error(job: Any) -> SafeString:
+def error(job: ListedJob) -> SafeString:
     """Return the class of a job's last error, its first line, and the error behind it."""
     name = breakable(job.error_class.rpartition(".")[2])
     behind = details(job.summary.error_details)
@@ -116,10 +117,11 @@ def progress(fraction: float | None, note: str) -> SafeString:
     return format_html(bar, _("Progress"), fraction, f"{fraction:.0%}", note)
 
 
-def state(job: Any) -> SafeString:
+def state(job: ListedJob) -> SafeString:
     """Return the status of a summarized job, with its progress, blocker or last error."""
     status = job.summary.status
     has_error = job.error_class or job.summary.error_message
+    detail: str
     if status == Status.RUNNING:
         detail = progress(job.progress, job.summary.progress_note)
     elif job.summary.awaits:

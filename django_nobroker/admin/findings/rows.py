@@ -19,6 +19,7 @@ from ...reports.health.findings import MOST_OF_A_KIND
 from ...reports.jobs.states import Status
 from ...reports.statistics import task_jobs
 from .. import databases
+from ..annotated import ListedJob
 from ..changelist import scanning
 from ..display import cells
 from ..navigation import Bar
@@ -168,7 +169,7 @@ def _names(one: Finding) -> tuple[str, str]:
     return one.subject or databases.current(), str(wording.SUBJECTS[about])
 
 
-def _error(links: Links, bar: Bar, one: Finding, job: Job, *, is_retrying: bool) -> str:
+def _error(links: Links, bar: Bar, one: Finding, job: ListedJob, *, is_retrying: bool) -> str:
     """Return the error of a finding's latest job, and say that the others may have other causes."""
     error = cells.error(job)
     if one.kind == Kind.DEAD_LETTERS:
@@ -181,7 +182,9 @@ def _error(links: Links, bar: Bar, one: Finding, job: Job, *, is_retrying: bool)
     return format_html("{} {}", error, link)
 
 
-def _failed_jobs(pages: BaseAdmin, request: HttpRequest, ids: list[int]) -> dict[int | None, Any]:
+def _failed_jobs(
+    pages: BaseAdmin, request: HttpRequest, ids: list[int]
+) -> dict[int | None, ListedJob]:
     """Return those of these jobs that have an error, which is masked for this user."""
     if not ids:
         return {}

@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+from django.db.models import QuerySet
+
 from ...models import DeadLetter, Job, QueueControl, Schedule, State, WorkerProcess
 from ...models.membership import Among
 from ...reports.health import Finding, Kind
@@ -59,10 +61,10 @@ def _with_letters(bar: Bar, found: list[Finding]) -> list[Finding]:
     return found if is_whole else others + count_dead(letters)
 
 
-def _among(jobs: Any, found: list[Finding]) -> Iterator[Finding]:
+def _among(jobs: QuerySet[Job], found: list[Finding]) -> Iterator[Finding]:
     """Yield the findings about these jobs, their queues and their tasks."""
-    rows = jobs.order_by("-pk").values_list("pk", "task", "queue")
-    rows = [*rows.filter(Among([one.job for one in found if one.job])), *rows[:RECENT_JOBS]]
+    newest = jobs.order_by("-pk").values_list("pk", "task", "queue")
+    rows = [*newest.filter(Among([one.job for one in found if one.job])), *newest[:RECENT_JOBS]]
     ids, queues = {row[0] for row in rows}, {row[2] for row in rows}
     tasks = {cells.task_or_handler(task, queue) for _pk, task, queue in rows}
     for one in found:
