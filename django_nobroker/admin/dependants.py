@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
+from django.db.models import Q
 from django.utils.translation import ngettext
 
-from ..models import UNFINISHED, Job, JobQuerySet, State, Ticket
+from ..models import UNFINISHED, Job, JobQuerySet, Ticket
 from ..models.membership import Among
 from ..reports.figures import number
 from ..transitions import dependants
-from ..transitions.gates.members import DEPENDENCY_CANCELLED
 from .display import cells
 
 # A confirmation names up to N tasks.
@@ -30,10 +30,7 @@ def doomed(jobs: JobQuerySet, gates: Collection[str] | None = None) -> Counter[s
 
 def revived(alias: str, gates: Collection[str]) -> Counter[str]:
     """Count, by task, the jobs behind these gates that a dependency has cancelled."""
-    found: Counter[str] = Counter()
-    for ids in dependants.downstream(alias, gates):
-        found += _by_task(alias, ids, state=State.CANCELLED, error_class=DEPENDENCY_CANCELLED)
-    return found
+    return _by_task(alias, dependants.find_cancelled(alias, gates, Q()))
 
 
 def will_cancel(tasks: Counter[str]) -> str:
