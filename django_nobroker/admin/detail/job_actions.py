@@ -45,8 +45,8 @@ OPERATIONS = {
 }
 
 
-def offered(request: HttpRequest, job: TimedJob) -> list[Operation]:
-    """Return what this user may do to a job as it is now."""
+def offered(request: HttpRequest, job: TimedJob, *, stopping: bool) -> list[Operation]:
+    """Return what this user may do to a job as it is now. `stopping` is from `is_stopping`."""
     # A job that waits for a message would only wait again.
     is_due = job.due_at <= job.now or steps.awaited(job) is not None
     return [
@@ -55,8 +55,8 @@ def offered(request: HttpRequest, job: TimedJob) -> list[Operation]:
         if job.state in operation.states
         and may(request, operation.permission)
         and (operation is not TERMINATE or job.state == State.LEASED)
-        and (operation is not STOP or _may_still_run(job))
-        and not (operation.starts and is_stopping(job))
+        and (operation is not STOP or (stopping and not termination.request_of(job)))
+        and not (operation.starts and stopping)
         and not (is_due and operation is RUN_NOW)
         and (operation is not RESTART or job.steps.db_manager(job._state.db).exists())
         and not (operation is RETRY and job.error_class == REPLACED["error_class"])
@@ -94,10 +94,6 @@ def _if_unchanged(job: Job, operation: Operation) -> JobQuerySet:
     """Return the job as a queryset, which is empty once the operation no longer applies."""
     jobs = Job.objects.using(job._state.db).filter(pk=job.pk, state=job.state)
     return jobs if operation.allows_stale_page else jobs.filter(fence=job.fence)
-
-
-def _may_still_run(job: Job) -> bool:
-    return is_stopping(job) and not termination.request_of(job)
 
 
 def _is_skippable(job: Job) -> bool:
