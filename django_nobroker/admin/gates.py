@@ -66,7 +66,7 @@ def detail_view(pages: JobListAdmin, request: HttpRequest, slug: str) -> HttpRes
         return redirect(task_controls.address(pages, task_of_gate(name)))
     if request.method == "POST":
         return _control(pages, request, name)
-    seen = staleness.Controls(databases.current()).of_key(gates.Gate(name).shown)
+    seen = staleness.of_gate(databases.current(), name)
     gate = gates.described(databases.current(), [name])[name]
     holding = [*gates.CLOSING, Ticket.State.CANCELLED, Ticket.State.DONE]
     states = [state for state in holding if gate.counts[state]]
@@ -132,9 +132,7 @@ def _control(pages: JobListAdmin, request: HttpRequest, name: str) -> HttpRespon
     pages.check_access(request, "pause_key" if action in ("pause", "resume") else "resize_key")
     key = gates.Gate(name).shown
     with control_forms.reporting_refusals(request):
-        staleness.refuse_if_changed(
-            request, key, staleness.Controls(databases.current()).of_key(key)
-        )
+        staleness.refuse_if_changed(request, key, staleness.of_gate(databases.current(), name))
         with transaction.atomic(using=databases.current()):
             if done := _apply(control_forms.parse(request, "set"), name):
                 journal.record(request, [(KeyControl(gate=key), done)])

@@ -50,14 +50,7 @@ class Controls:
 
     @cached_property
     def _keys(self) -> dict[str, str]:
-        is_paused = Q(paused_until__gt=Now()) & ~Q(paused_by__startswith=BY_JOB)
-        keys = KeyControl.objects.using(self.alias).exclude(TASK_KEYS)
-        keys = keys.filter(is_paused | Q(override__isnull=False)).annotate(is_held=is_paused)
-        rows = keys.values_list("gate", "override", "is_held", "paused_until")
-        return {
-            shown(gate): f"{count} {until if is_held else None}"
-            for gate, count, is_held, until in rows
-        }
+        return _held_keys(self.alias, Q())
 
 
 def of_hold(hold: HeldTask | None) -> str:
@@ -68,6 +61,21 @@ def of_hold(hold: HeldTask | None) -> str:
 def of_pause(pause: QueueControl | None) -> str:
     """Return the text for a queue."""
     return f"{pause.paused_at} {pause.paused_until}" if pause else ""
+
+
+def of_gate(alias: str, gate: str) -> str:
+    """Return the text for a key, by its stored name. Unlike `Controls`, it reads no other key."""
+    return _held_keys(alias, Q(gate=gate)).get(shown(gate), "")
+
+
+def _held_keys(alias: str, condition: Q) -> dict[str, str]:
+    is_paused = Q(paused_until__gt=Now()) & ~Q(paused_by__startswith=BY_JOB)
+    keys = KeyControl.objects.using(alias).filter(condition).exclude(TASK_KEYS)
+    keys = keys.filter(is_paused | Q(override__isnull=False)).annotate(is_held=is_paused)
+    rows = keys.values_list("gate", "override", "is_held", "paused_until")
+    return {
+        shown(gate): f"{count} {until if is_held else None}" for gate, count, is_held, until in rows
+    }
 
 
 def refuse_if_changed(request: HttpRequest, name: str, controls: str) -> None:
