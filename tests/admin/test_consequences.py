@@ -74,6 +74,15 @@ class DependantTests(ActionCase):
         question = self.press(self.client.get(page), "/do/retry/")
         self.assertRegex(question.text, r"This also revives 1 cancelled job .*: mail \(1\)")
 
+    def test_retry_counts_a_job_with_parents_at_different_depths_once(self):
+        batch = Batch(name="report")
+        Queue().enqueue(None, batch=batch)
+        middle = Queue("mail").enqueue(None, after=batch)
+        Queue("mail").enqueue(None, after=[batch, middle])
+        batch.cancel()
+        question = self.press(self.client.get(f"{BATCHES}{batch.id}/change/"), "/do/retry/")
+        self.assertRegex(question.text, r"This also revives 2 cancelled jobs .*: mail \(2\)")
+
 
 class ResultTests(ActionCase):
     def test_retry_says_which_states_the_jobs_have(self):
