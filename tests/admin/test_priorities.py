@@ -4,7 +4,7 @@ from unittest import mock
 
 from django_nobroker import Job, Limit, Queue
 from django_nobroker.admin import operations
-from django_nobroker.admin.changelist import actions
+from django_nobroker.admin.changelist import plans
 from django_nobroker.transitions import operate
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.support.commands import dead
@@ -39,7 +39,7 @@ class PriorityTests(Quiet, PageTestCase):
         queue.ack(running)
         self.assertEqual(queue.lease_one().payload, "urgent")
 
-    @mock.patch.object(actions, "MOST_IDS", 1)
+    @mock.patch.object(plans, "MOST_IDS", 1)
     @mock.patch.object(operate, "CHUNK", 2)
     @mock.patch.object(operations, "STEP", 0)
     def test_large_selection_changes_in_steps_and_leaves_out_later_jobs(self):

@@ -6,7 +6,7 @@ It reads a limited number of errors, so its counts cover only the jobs that it h
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from django.db.models import Q
 from django.http import HttpRequest
@@ -15,9 +15,7 @@ from ...models import JobQuerySet, State
 from ...reports.errors import causes
 from . import scanning
 from .groups import MOST_LETTERS
-
-if TYPE_CHECKING:
-    from .lists import JobListAdmin
+from .lists import JobListAdmin
 
 # Up to N errors are read, an equal number for each queue, task and error class.
 MOST_READ = 600
