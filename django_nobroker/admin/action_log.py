@@ -25,8 +25,8 @@ from ..reports.gates import Gate
 from ..tasks.databases import job_databases
 from ..values.keys import whole_number_in
 from . import databases
+from .base import sees_secrets
 from .journal import MOST_READ, as_written, masked_name, without_values
-from .pages import sees_secrets
 
 if TYPE_CHECKING:
     from .detail.job_page import JobPage

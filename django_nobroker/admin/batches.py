@@ -28,9 +28,9 @@ from ..reports.batches import BatchSummary
 from ..reports.jobs.graph import Graph, JobNode, Rest
 from ..transitions.dependants import gates_of
 from . import databases, dependants, journal
+from .base import BaseAdmin, choose_again, sees_secrets
 from .display import graphs
 from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation
-from .pages import BaseAdmin, choose_again, sees_secrets
 from .subjects import subject_url
 
 PAGE_SIZE = 25

@@ -19,9 +19,9 @@ from ..reports.access import may
 from ..transitions.gates.controls import stored
 from ..transitions.gates.task_controls import known_gates
 from . import control_forms, databases, journal, staleness, task_controls
+from .base import BaseAdmin
 from .changelist.lists import JobListAdmin
 from .display import cells
-from .pages import BaseAdmin
 
 # Gates of each kind in the list, and jobs in each table of a gate.
 PAGE_SIZE = 50

@@ -12,7 +12,7 @@ from django.shortcuts import redirect
 from ..models import KeyControl
 from ..reports.gates import Gate
 from . import gates
-from .pages import BaseAdmin
+from .base import BaseAdmin
 
 
 @admin.register(KeyControl)

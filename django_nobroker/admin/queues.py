@@ -21,9 +21,9 @@ from ..reports import figures, health
 from ..reports.access import may
 from ..reports.statistics import activity, periods, stats
 from . import control_forms, databases, journal, staleness
+from .base import BaseAdmin, choose_again
 from .display.queue_rows import QueueRow, charted
 from .findings import rows
-from .pages import BaseAdmin, choose_again
 
 
 @admin.register(QueueControl)

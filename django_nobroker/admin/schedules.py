@@ -46,8 +46,8 @@ from ..values.recurrence import (
     step_warning,
 )
 from . import control_forms, databases, journal, staleness
+from .base import REPEATS_SECRET, BaseAdmin, sees_secrets
 from .display import cells
-from .pages import REPEATS_SECRET, BaseAdmin, sees_secrets
 
 if TYPE_CHECKING:
     _Form = forms.ModelForm[Schedule]

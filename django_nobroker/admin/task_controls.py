@@ -22,7 +22,7 @@ from ..tasks.databases import job_databases
 from ..transitions.gates.holding import task_gate
 from ..transitions.gates.task_controls import known_gates
 from . import control_forms, databases, journal, staleness
-from .pages import BaseAdmin
+from .base import BaseAdmin
 
 PERMISSION = "pause_key"
 

@@ -38,8 +38,8 @@ from ...reports.search.selection import failed_between, parse_time
 from ...reports.search.word_search import WordSearch
 from ...values.keys import whole_number_in
 from .. import databases
+from ..base import BaseAdmin
 from ..display.cells import breakable
-from ..pages import BaseAdmin
 from .scanning import scan_limit
 
 # Choices come from the newest N jobs; the grouped view finds the others.

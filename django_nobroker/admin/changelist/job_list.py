@@ -28,8 +28,8 @@ from ...reports.search import text_search
 from ...reports.search.word_search import WordSearch
 from ...values.keys import whole_number_in
 from ..annotated import ListedJob
+from ..base import sees_secrets
 from ..display import cells
-from ..pages import sees_secrets
 from . import filters, scanning
 from .filters import ROW, JobFilter
 from .plans import SUFFIXES, Plan, Sample, plan_in

@@ -18,9 +18,9 @@ from ...reports.jobs import blocking
 from ...reports.jobs.states import Status
 from ...reports.jobs.summaries import summarized
 from ..annotated import ListedJob
+from ..base import BaseAdmin, sees_secrets
 from ..detail import base
 from ..display import cells
-from ..pages import BaseAdmin, sees_secrets
 from ..subjects import subject_url
 
 

@@ -22,6 +22,7 @@ from ...transitions import termination
 from ...transitions.moves import REPLACED
 from .. import dependants
 from ..annotated import TimedJob
+from ..base import choose_again
 from ..display import cells
 from ..operations import (
     CANCEL,
@@ -36,7 +37,6 @@ from ..operations import (
     TERMINATE,
     Operation,
 )
-from ..pages import choose_again
 from .base import BaseJobPage, title
 
 OPERATIONS = {

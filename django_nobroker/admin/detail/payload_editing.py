@@ -32,7 +32,7 @@ from ...reports.jobs import steps
 from ...tasks import calls
 from ...values import masks, metadata, payloads
 from .. import journal
-from ..pages import REPEATS_SECRET, sees_secrets
+from ..base import REPEATS_SECRET, sees_secrets
 from .base import BaseJobPage
 
 # Maximum length of a payload that can be edited in the browser.

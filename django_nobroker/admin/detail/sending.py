@@ -20,7 +20,7 @@ from ...reports.jobs import steps
 from ...transitions import messages
 from ...values import payloads
 from .. import journal
-from ..pages import sees_secrets
+from ..base import sees_secrets
 from .base import BaseJobPage
 
 PERMISSION = "send_message"

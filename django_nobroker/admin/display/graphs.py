@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 from ...models import Ticket
 from ...reports import batches, figures
 from ...reports.jobs.graph import UP, BatchNode, Graph, JobNode, Node, Rest
-from ..pages import BaseAdmin
+from ..base import BaseAdmin
 from . import cells
 
 # Steps from the centre, on a batch's page and on the page that shows only a job's graph.

@@ -20,10 +20,10 @@ from ...reports.jobs.states import Status
 from ...reports.statistics import task_jobs
 from .. import databases
 from ..annotated import ListedJob
+from ..base import BaseAdmin
 from ..changelist import scanning
 from ..display import cells
 from ..navigation import Bar
-from ..pages import BaseAdmin
 from . import visibility, wording
 from .links import Button, Links
 
