@@ -3,7 +3,7 @@
 Nothing from a row is trusted: everything is escaped, and secrets are masked by `output.texts`.
 
 Each page has a module here. `changelist` has the parts of the job lists, `detail` those of a job's
-page, and `display` shared HTML. `operations` defines the changes to jobs, and `journal` logs them.
+page, and `display` shared HTML. `operations` defines the changes to jobs, and `activity` logs them.
 `routing` serves the pages for each job database, and `databases` names that of the current request.
 `navigation` is the bar of counts above every page.
 

@@ -22,7 +22,8 @@ from django.utils.translation import gettext_lazy
 
 from .. import compat
 from ..reports.access import may
-from . import databases, journal, routing
+from . import databases, routing
+from .activity import journal
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]

@@ -27,7 +27,8 @@ from ..reports.access import may
 from ..reports.batches import BatchSummary
 from ..reports.jobs.graph import Graph, JobNode, Rest
 from ..transitions.dependants import gates_of
-from . import databases, dependants, journal
+from . import databases, dependants
+from .activity import journal
 from .base import BaseAdmin, choose_again, sees_secrets
 from .display import graphs
 from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation

@@ -18,7 +18,8 @@ from ..reports import batches, figures, gates
 from ..reports.access import may
 from ..transitions.gates.controls import stored
 from ..transitions.gates.task_controls import known_gates
-from . import control_forms, databases, journal, staleness, task_controls
+from . import control_forms, databases, staleness, task_controls
+from .activity import journal
 from .base import BaseAdmin
 from .changelist.lists import JobListAdmin
 from .display import cells

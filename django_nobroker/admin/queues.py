@@ -20,7 +20,8 @@ from ..models import KEY_LENGTH, KeyControl, QueueControl
 from ..reports import figures, health
 from ..reports.access import may
 from ..reports.statistics import activity, periods, stats
-from . import control_forms, databases, journal, staleness
+from . import control_forms, databases, staleness
+from .activity import journal
 from .base import BaseAdmin, choose_again
 from .display.queue_rows import QueueRow, charted
 from .findings import rows

@@ -45,7 +45,8 @@ from ..values.recurrence import (
     checked_timezone,
     step_warning,
 )
-from . import control_forms, databases, journal, staleness
+from . import control_forms, databases, staleness
+from .activity import journal
 from .base import REPEATS_SECRET, BaseAdmin, sees_secrets
 from .display import cells
 

@@ -21,7 +21,8 @@ from ..reports.access import may
 from ..tasks.databases import job_databases
 from ..transitions.gates.holding import task_gate
 from ..transitions.gates.task_controls import known_gates
-from . import control_forms, databases, journal, staleness
+from . import control_forms, databases, staleness
+from .activity import journal
 from .base import BaseAdmin
 
 PERMISSION = "pause_key"

@@ -9,7 +9,7 @@ from django.test import TestCase, override_settings
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.admin import action_log
+from django_nobroker.admin.activity import action_log
 from tests.support.admin.actions import AskingMixin
 from tests.support.admin.schedules import ADD, LIST, filled, page, with_handler
 from tests.support.admin.users import staff

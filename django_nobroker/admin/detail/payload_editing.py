@@ -31,7 +31,7 @@ from ...reports.figures import duration
 from ...reports.jobs import steps
 from ...tasks import calls
 from ...values import masks, metadata, payloads
-from .. import journal
+from ..activity import journal
 from ..base import REPEATS_SECRET, sees_secrets
 from .base import BaseJobPage
 

@@ -19,7 +19,7 @@ from ...reports.access import may
 from ...reports.jobs import steps
 from ...transitions import messages
 from ...values import payloads
-from .. import journal
+from ..activity import journal
 from ..base import sees_secrets
 from .base import BaseJobPage
 

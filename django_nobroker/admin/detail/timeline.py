@@ -25,7 +25,7 @@ from ...reports.figures import Moment, duration, moment
 from ...reports.jobs.logs import Log
 from ...reports.jobs.states import Status, status_of
 from ...transitions import termination
-from .. import journal
+from ..activity import journal
 from .excerpts import SHOWN, Excerpt, excerpt
 
 # A page has up to N attempts, and fewer if their texts are longer than MOST_CHARACTERS in all.

@@ -19,17 +19,17 @@ from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
-from ..models import BatchRecord, Job, KeyControl, QueueControl, Schedule
-from ..reports.figures import number
-from ..reports.gates import Gate
-from ..tasks.databases import job_databases
-from ..values.keys import whole_number_in
-from . import databases
-from .base import sees_secrets
+from ...models import BatchRecord, Job, KeyControl, QueueControl, Schedule
+from ...reports.figures import number
+from ...reports.gates import Gate
+from ...tasks.databases import job_databases
+from ...values.keys import whole_number_in
+from .. import databases
+from ..base import sees_secrets
 from .journal import MOST_READ, as_written, masked_name, without_values
 
 if TYPE_CHECKING:
-    from .detail.job_page import JobPage
+    from ..detail.job_page import JobPage
 
 LOGGED = (Job, BatchRecord, QueueControl, Schedule)
 # Maximum lines shown per page.

@@ -15,11 +15,11 @@ from django.db.models.lookups import LessThanOrEqual
 from django.http import HttpRequest
 from django.utils import timezone
 
-from .. import conf, sql
-from ..models.job import SEARCHED_FOR_KEY, Job, JobQuerySet
-from ..output.texts import SECRET_COLUMNS
-from ..values.redaction import Redactor, hide_generated
-from . import databases
+from ... import conf, sql
+from ...models.job import SEARCHED_FOR_KEY, Job, JobQuerySet
+from ...output.texts import SECRET_COLUMNS
+from ...values.redaction import Redactor, hide_generated
+from .. import databases
 
 CHUNK = 500
 # A page reads up to this many of the newest entries.

@@ -1,0 +1,1 @@
+"""What people did in the admin: `journal` records it, and `action_log` shows it."""
