@@ -19,8 +19,8 @@ from ...reports.access import may
 from ...reports.jobs import steps
 from ...transitions import messages
 from ...values import payloads
-from .. import journal
-from ..pages import sees_secrets
+from ..activity import journal
+from ..base import sees_secrets
 from .base import BaseJobPage
 
 PERMISSION = "send_message"
@@ -94,7 +94,7 @@ def _blank_form(request: HttpRequest, job: Job) -> MessageForm:
     return MessageForm(job, initial={"name": "" if is_masked else name})
 
 
-def _send(request: HttpRequest, job: Any, name: str, value: str, replace: bool = False) -> None:
+def _send(request: HttpRequest, job: Job, name: str, value: str, replace: bool = False) -> None:
     with transaction.atomic(using=job._state.db):
         reached = messages.send(job._state.db, [job.pk], name, value, replace=replace)
         if (state := next(iter(reached.values()), None)) is not None:

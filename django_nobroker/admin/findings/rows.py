@@ -19,12 +19,12 @@ from ...reports.health.findings import MOST_OF_A_KIND
 from ...reports.jobs.states import Status
 from ...reports.statistics import task_jobs
 from .. import databases
+from ..annotated import ListedJob
+from ..base import BaseAdmin
 from ..changelist import scanning
 from ..display import cells
 from ..navigation import Bar
-from ..pages import BaseAdmin
 from . import visibility, wording
-from .kinds import DISPLAYS
 from .links import Button, Links
 
 # Up to N rows of each kind are shown, until the user asks for more.
@@ -70,7 +70,7 @@ def context(
         for one in _in_steady_order([*same], most)
     ]
     jobs = _failed_jobs(
-        pages, request, [one.job for one in shown if one.job and DISPLAYS[one.kind].shows_error]
+        pages, request, [one.job for one in shown if one.job and one.kind.display.shows_error]
     )
     _count_blocked(request, shown)
     links = Links(pages)
@@ -95,7 +95,7 @@ def context(
 
 def _count_blocked(request: HttpRequest, findings: Sequence[Finding]) -> None:
     """Count a held task's blocked jobs as its list does, including those at its other gates."""
-    held = [one for one in findings if one.task and DISPLAYS[one.kind].target == Status.BLOCKED]
+    held = [one for one in findings if one.task and one.kind.display.target == Status.BLOCKED]
     if not held:
         return
     counts = task_jobs.count(databases.current(), scanning.scan_limit(request))
@@ -132,7 +132,7 @@ def _in_steady_order(findings: list[Finding], most: int) -> list[Finding]:
 
 def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
     kind, now = one.kind, datetime.now(UTC)
-    shows_error = DISPLAYS[kind].shows_error
+    shows_error = kind.display.shows_error
     words, (name, caption) = wording.words(one, now), _names(one)
     figure = cells.link(links.figure(one), words.figure)
     if one.task and kind.about == "queue":
@@ -169,7 +169,7 @@ def _names(one: Finding) -> tuple[str, str]:
     return one.subject or databases.current(), str(wording.SUBJECTS[about])
 
 
-def _error(links: Links, bar: Bar, one: Finding, job: Job, *, is_retrying: bool) -> str:
+def _error(links: Links, bar: Bar, one: Finding, job: ListedJob, *, is_retrying: bool) -> str:
     """Return the error of a finding's latest job, and say that the others may have other causes."""
     error = cells.error(job)
     if one.kind == Kind.DEAD_LETTERS:
@@ -182,7 +182,9 @@ def _error(links: Links, bar: Bar, one: Finding, job: Job, *, is_retrying: bool)
     return format_html("{} {}", error, link)
 
 
-def _failed_jobs(pages: BaseAdmin, request: HttpRequest, ids: list[int]) -> dict[int | None, Any]:
+def _failed_jobs(
+    pages: BaseAdmin, request: HttpRequest, ids: list[int]
+) -> dict[int | None, ListedJob]:
     """Return those of these jobs that have an error, which is masked for this user."""
     if not ids:
         return {}
