@@ -19,9 +19,9 @@ from django.core.exceptions import ImproperlyConfigured, SynchronousOnlyOperatio
 from django.db.models import Exists, OuterRef
 
 from . import conf
+from .db.reconnecting import closes_broken_connections
 from .exceptions import QueueError, would_block
 from .policies import policy_of
-from .reconnecting import closes_broken_connections
 from .tasks import (
     INSTALL_BACKPORT,
     SUPPORTED,

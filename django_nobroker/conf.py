@@ -18,6 +18,8 @@ from django.core.signals import setting_changed
 
 from .exceptions import QueueError
 from .gates import POLICY_OPTIONS, Gates, combine
+from .masking.credentials import NamingKeys, plain_key
+from .masking.masks import SECRET_KEYS
 from .policies import (
     MOST_ATTEMPTS,
     BackoffPolicy,
@@ -27,8 +29,6 @@ from .policies import (
     policy_of,
 )
 from .values.arguments import QUEUE_NAME, find_function, seconds_of, whole_number
-from .values.credentials import NamingKeys, plain_key
-from .values.masks import SECRET_KEYS
 
 TOKEN = re.compile(r"[!-~]+\Z")
 CLIENT_NAME = re.compile(r"[A-Za-z0-9_.-]{1,50}\Z")
@@ -92,7 +92,7 @@ class Settings:
     database: str | None = None
     # The alias whose transaction enqueue_on_commit() follows.
     commit_database: str = "default"
-    # Where this process runs, such as production; see `sql.formats`.
+    # Where this process runs, such as production; see `sql.table_version`.
     environment: str | None = None
     notify: bool = True
     middleware: tuple[str, ...] = ()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.models import QuerySet
 
-from ..clock import Now
+from ..db.clock import Now
 from ..models import Job, Ticket
 from ..reports.jobs.summaries import Summary
 

@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy as _
 from .. import transitions
 from ..models import Batch, BatchRecord, State
 from ..models.batches import is_batch_id
-from ..reports import batches, figures
+from ..reports import batches, formatting
 from ..reports.access import may
 from ..reports.batches import BatchSummary
 from ..reports.jobs.graph import Graph, JobNode, Rest
@@ -257,13 +257,13 @@ class BatchAdmin(BaseAdmin):
             "url": self.address("change", batch.id),
             "jobs_url": jobs,
             "subject_url": subject_url(request, self.admin_site, batch.subject),
-            "created": figures.moment(batch.created_at, datetime.now(UTC)),
-            "total": figures.number(batch.progress.total),
+            "created": formatting.moment(batch.created_at, datetime.now(UTC)),
+            "total": formatting.number(batch.progress.total),
             "bar": graphs.bar(batch.counts),
             "counts": [
                 (
                     graphs.COLOURS.get(state, state),
-                    label % figures.number(batch.counts[state]),
+                    label % formatting.number(batch.counts[state]),
                     f"{jobs}&state={FILTERS.get(state, state)}",
                 )
                 for state, label in batches.LABELS.items()

@@ -13,7 +13,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext as _
 
 from ..exceptions import QueueError
-from ..reports import figures
+from ..reports import formatting
 
 
 class Control(NamedTuple):
@@ -30,7 +30,7 @@ class Control(NamedTuple):
     def paused_message(self) -> str:
         """The message for a pause that has begun."""
         if self.seconds:
-            return _("Paused for %s.") % figures.duration(self.seconds)
+            return _("Paused for %s.") % formatting.duration(self.seconds)
         return _("Paused.")
 
 

@@ -10,7 +10,7 @@ from django.utils.translation import ngettext
 
 from ..models import UNFINISHED, Job, JobQuerySet, Ticket
 from ..models.membership import Among
-from ..reports.figures import number
+from ..reports.formatting import number
 from ..transitions import dependants
 from .display import cells
 

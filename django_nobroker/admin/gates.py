@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from .. import transitions
 from ..models import KEY_LENGTH, KeyControl, Ticket
 from ..models.tickets import is_task_key, task_of_gate
-from ..reports import batches, figures, gates
+from ..reports import batches, formatting, gates
 from ..reports.access import may
 from ..transitions.gates.controls import stored
 from ..transitions.gates.task_controls import known_gates
@@ -108,8 +108,8 @@ def _figures(gate: gates.Gate) -> dict[str, Any]:
         "gate": gate,
         "status": _status(gate),
         "capacity": gates.capacity_text(gate.capacity, gate.period),
-        "waiting": figures.number(gate.waiters),
-        "longest_wait": figures.duration(gate.longest_wait),
+        "waiting": formatting.number(gate.waiters),
+        "longest_wait": formatting.duration(gate.longest_wait),
     }
 
 
@@ -154,7 +154,7 @@ def _apply(control: control_forms.Control, name: str) -> str:
         return _("Resumed.") if transitions.resume_key(alias, name) else ""
     if control.action == "set":
         transitions.resize_key(alias, name, control.slots)
-        return _("Set the count to %s.") % figures.number(control.slots)
+        return _("Set the count to %s.") % formatting.number(control.slots)
     if control.action == "reset":
         transitions.resize_key(alias, name, None)
         return _("Reset the count to that of the newest job.")

@@ -16,7 +16,7 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 
 from ..models import DeadLetter, Job, KeyControl, QueueControl, State, WorkerProcess
-from ..reports.figures import number
+from ..reports.formatting import number
 from ..reports.jobs import counts
 from ..reports.jobs.counts import JobCount
 from ..reports.jobs.states import UNTRIED, Status

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from .. import conf, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, KeyControl, QueueControl
-from ..reports import figures, health
+from ..reports import formatting, health
 from ..reports.access import may
 from ..reports.statistics import activity, periods, stats
 from . import control_forms, databases, staleness
@@ -142,7 +142,7 @@ class QueueControlAdmin(BaseAdmin):
     ) -> HttpResponse:
         given = {
             "may_pause": may(request, "pause_queue"),
-            "as_of": figures.as_of_now(),
+            "as_of": formatting.as_of_now(),
             "recent_minutes": stats.RECENT_MINUTES,
         }
         return self.render(request, template, {**given, **context})
@@ -163,7 +163,7 @@ def _pause(request: HttpRequest, name: str) -> str:
         )
     else:
         text = _("The queue %(name)s is paused for %(length)s. Running jobs will finish.")
-    messages.success(request, text % {"name": name, "length": figures.duration(asked.seconds)})
+    messages.success(request, text % {"name": name, "length": formatting.duration(asked.seconds)})
     return asked.paused_message
 
 

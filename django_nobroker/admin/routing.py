@@ -38,7 +38,7 @@ from django.utils.translation import gettext as _
 from .. import sql
 from ..exceptions import DatabaseNotReady
 from ..reports.access import is_hidden, viewed
-from ..sql import formats
+from ..sql import table_version
 from ..tasks.databases import job_databases
 from .databases import prefix
 from .navigation import Bar
@@ -160,7 +160,7 @@ def _problem(alias: str) -> tuple[int, str] | None:
     if alias not in job_databases():
         return HTTPStatus.NOT_FOUND, _("No jobs are stored in a database named “%s”.") % alias
     try:
-        formats.version(alias)
+        table_version.version(alias)
     except (DatabaseNotReady, ConnectionDoesNotExist, Error) as error:
         text = _("The database “%(alias)s” cannot be used: %(error)s")
         return HTTPStatus.SERVICE_UNAVAILABLE, text % {"alias": alias, "error": error}

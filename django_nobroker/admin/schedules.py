@@ -27,17 +27,18 @@ from django.utils.translation import gettext_lazy
 
 from .. import conf
 from ..exceptions import QueueError, SerializationError, UnknownTask
+from ..masking import masks
 from ..models import KEY_LENGTH, Schedule
 from ..output.texts import JobTexts
-from ..reports import figures, health
+from ..reports import formatting, health
 from ..reports.access import may
-from ..reports.figures import Moment
+from ..reports.formatting import Moment
 from ..reports.jobs.states import Status
 from ..reports.schedules import is_late, with_status
 from ..tasks.calls import ignored_keys
 from ..tasks.periodic import DEFAULTS, Columns, inherits, terms_of
 from ..transitions import periodic
-from ..values import masks, payloads
+from ..values import payloads
 from ..values.recurrence import (
     MOST_SECONDS,
     checked_cron,
@@ -511,7 +512,7 @@ class ScheduleAdmin(BaseAdmin):
         if schedule.skipped_for is not None:
             why = _("%(when)s: job %(job)s was unfinished")
         reason = why % {"when": when, "job": str(schedule.skipped_for)}
-        shown = cells.two_lines(figures.number(schedule.skipped), reason)
+        shown = cells.two_lines(formatting.number(schedule.skipped), reason)
         return cells.labelled(_("skipped"), shown)
 
     @admin.display(description=gettext_lazy("jobs"))

@@ -12,7 +12,7 @@ from django.http import HttpRequest
 from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 
-from ..clock import Now
+from ..db.clock import Now
 from ..exceptions import QueueError
 from ..models import KeyControl, QueueControl
 from ..models.tickets import TASK_KEYS, shown

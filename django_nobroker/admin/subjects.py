@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy as _
 from .. import sql
 from ..models import Job
 from ..reports.access import is_hidden, may
-from ..reports.figures import moment
+from ..reports.formatting import moment
 from ..reports.jobs.states import status_of
 from ..tasks.databases import job_databases
 from ..values.keys import subject_of

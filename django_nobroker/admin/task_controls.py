@@ -16,7 +16,7 @@ from .. import conf, tasks, transitions
 from ..exceptions import QueueError
 from ..integrations import adapters
 from ..models import UNFINISHED, Job, KeyControl, TaskTotal
-from ..reports import figures, task_controls
+from ..reports import formatting, task_controls
 from ..reports.access import may
 from ..tasks.databases import job_databases
 from ..transitions.gates.holding import task_gate
@@ -124,7 +124,7 @@ def _apply(asked: control_forms.Control, alias: str, task: str) -> str:
         return asked.paused_message
     if asked.action == "throttle":
         transitions.throttle_task(alias, task, asked.slots, by=asked.by)
-        return _("Throttled to %s at a time.") % figures.number(asked.slots)
+        return _("Throttled to %s at a time.") % formatting.number(asked.slots)
     if asked.action == "resume" and transitions.resume_task(alias, task):
         return _("Resumed.")
     return ""

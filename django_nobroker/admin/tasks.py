@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from .. import conf
 from ..models import TaskTotal
-from ..reports.figures import duration, instant, moment, number, percent
+from ..reports.formatting import duration, instant, moment, number, percent
 from ..reports.jobs.states import UNTRIED, Status
 from ..reports.statistics import periods, task_jobs, task_stats
 from ..reports.statistics.periods import Period

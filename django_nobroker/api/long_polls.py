@@ -21,8 +21,8 @@ from django.db import Error, connections
 from django.http import HttpRequest, HttpResponse, JsonResponse
 
 from .. import sql
-from ..clock import monotonic
 from ..conf import APIClient
+from ..db.clock import monotonic
 from ..exceptions import LeaseLost
 from ..models import Job
 from . import serializers

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.db.models import Case, Count, Min, Q, Value, When
 
-from ..clock import Now
+from ..db.clock import Now
 from ..models import Job, JobQuerySet, State
 from ..ukue import codec
 

@@ -20,15 +20,15 @@ from django.db.models.functions import Greatest
 from django.dispatch import receiver
 
 from .. import conf, events, sql, transitions
-from ..clock import Ahead, Now, TimeOr, monotonic
 from ..conf import QueueOptions
 from ..consuming.cleanups import DELIVERY, cleanups
 from ..consuming.leasing import WorkerlessLeaser
+from ..db.clock import Ahead, Now, TimeOr, monotonic
 from ..events.counters import Counters
 from ..exceptions import LeaseLost, RemoteError
 from ..models import HEARTBEAT_EVERY, Attempt, Job, State, WorkerProcess
 from ..policies import wait_after
-from ..sql import formats
+from ..sql import table_version
 from ..transitions import expiry, settle
 from ..transitions.conflicts import retry_on_conflict
 from ..values.failures import Failure
@@ -104,7 +104,7 @@ class RemoteWorker(WorkerlessLeaser):
         """Lease the next due job, or return None."""
         alias = self.alias
         if self._is_new:
-            formats.claim(alias)
+            table_version.claim(alias)
             self._is_new = False
         jobs = retry_on_conflict(
             alias,
@@ -169,7 +169,7 @@ class RemoteWorker(WorkerlessLeaser):
     # Housekeeping
 
     def runs_in(self, alias: str, environments: Sequence[str]) -> bool:
-        refusal = formats.refusal(alias, environments)
+        refusal = table_version.refusal(alias, environments)
         if refusal not in (None, self._refusal):
             logger.warning("%s", refusal)
         self._refusal = refusal

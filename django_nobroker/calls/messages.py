@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from asgiref.sync import sync_to_async
 from django.db import router
 
+from ..db.reconnecting import closes_broken_connections
 from ..exceptions import JobNotFound, QueueError
-from ..reconnecting import closes_broken_connections
 from ..tasks.backends import backend_of, is_immediate, is_ours
 from ..values import payloads
 from ..values.keys import checked_key

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError
 
-from ..reconnecting import closes_broken_connections
+from ..db.reconnecting import closes_broken_connections
 from ..values.arguments import Expires
 
 if TYPE_CHECKING:

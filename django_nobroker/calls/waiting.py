@@ -12,9 +12,9 @@ from asgiref.sync import sync_to_async
 from django.db import connections
 
 from .. import compat
-from ..clock import monotonic
+from ..db.clock import monotonic
+from ..db.reconnecting import closes_broken_connections
 from ..exceptions import JobNotFound, QueueError
-from ..reconnecting import closes_broken_connections
 from ..tasks.backends import backend_of, database_of, is_ours
 from ..values.arguments import seconds_of
 from .messages import identify, immediate_result

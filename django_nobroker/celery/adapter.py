@@ -13,7 +13,7 @@ from celery.worker import state as worker_state
 from django import db
 
 from .. import sql
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..integrations import adapters
 from ..interrupts import Limits
 from ..models import HEARTBEAT_EVERY, Job, JobQuerySet, WorkerProcess

@@ -12,7 +12,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from .. import conf, sql
-from ..clock import Ahead, Now
+from ..db.clock import Ahead, Now
 from ..reports.presence import Presence
 from .app import get_app
 from .records import DAY, Kind, Records

@@ -16,7 +16,7 @@ from django.utils.functional import cached_property
 from kombu import Queue
 
 from .. import conf, sql
-from ..clock import Now
+from ..db.clock import Now
 from ..models import Job, JobQuerySet, State, WorkerProcess
 from . import commands, messages, revocations
 from .app import app_with_tasks, get_app, is_serial, known_queues

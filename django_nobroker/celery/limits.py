@@ -9,7 +9,7 @@ from types import FrameType
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..exceptions import timed_out
 from ..interrupts import Limits, may_raise_at_signal
 from ..models import Job

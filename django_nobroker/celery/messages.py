@@ -22,9 +22,9 @@ from kombu.utils import json
 
 from ..exceptions import SerializationError
 from ..integrations import adapters
+from ..masking.masks import OPAQUE
 from ..models import Job
 from ..values import payloads
-from ..values.masks import OPAQUE
 from .app import get_app, get_task, is_bridged, setting
 from .connections import NEVER
 

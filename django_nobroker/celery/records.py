@@ -11,7 +11,7 @@ from django.db import IntegrityError, transaction
 from django.db.models import QuerySet
 
 from .. import sql
-from ..clock import Ahead, Now
+from ..db.clock import Ahead, Now
 from ..models import CeleryRecord
 
 DAY = 86400.0

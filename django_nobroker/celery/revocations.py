@@ -16,10 +16,10 @@ from django.db import transaction
 from django.db.models import Q, Subquery
 
 from .. import sql, transitions
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..exceptions import SerializationError, UnknownTask
 from ..models import Job, JobQuerySet, State
-from ..sql import formats
+from ..sql import table_version
 from ..transitions import termination
 from ..transitions.conflicts import retry_on_conflict
 from . import messages
@@ -138,7 +138,7 @@ def _follows_cancelled_job(job: Job, request: Request) -> bool:
 def report_cancelled(jobs: JobQuerySet) -> None:
     """Report cancelled jobs as revoked. This runs in the admin too, so it unpickles no message."""
     # A copy of the database that is being adopted may share its original's result backend.
-    if formats.guard(jobs.db):
+    if table_version.guard(jobs.db):
         return
     for job in jobs.exclude(task=MARKER):
         requests = termination.requested(jobs.db, [job]) if job.leased_by else {}

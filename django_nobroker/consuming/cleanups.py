@@ -11,7 +11,7 @@ from typing import NamedTuple
 from django.db.models import Max, Min, Model
 
 from .. import conf, transitions
-from ..clock import Ahead, Now, monotonic
+from ..db.clock import Ahead, Now, monotonic
 from ..events.counters import forget_minutes
 from ..models import (
     HEARTBEAT_EVERY,
@@ -46,7 +46,7 @@ class Cleanup(NamedTuple):
     activity: str
     # Seconds between two runs.
     every: float
-    # Whether it also runs if the database belongs to another ENVIRONMENT: see `formats`.
+    # Whether it also runs if the database belongs to another ENVIRONMENT: see `sql.table_version`.
     any_environment: bool = False
     # Whether jobs can run without its table.
     is_optional: bool = False

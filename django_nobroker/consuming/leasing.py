@@ -18,12 +18,12 @@ from typing import NamedTuple
 from django.db import Error, connections
 
 from .. import sql, transitions
-from ..clock import monotonic
 from ..conf import QueueOptions
+from ..db.clock import monotonic
 from ..events import report_and_count
 from ..models import Job, QueueControl, Ticket
 from ..models.tickets import is_task_key, split_marker
-from ..sql import Lane, formats
+from ..sql import Lane, table_version
 from ..transitions.conflicts import retry_on_conflict
 from ..transitions.gates.controls import paused_gates
 from ..transitions.gates.gatekeeper import Gatekeeper
@@ -60,7 +60,7 @@ class Controls(NamedTuple):
     """The state that must be read before a claim."""
 
     paused: frozenset[str] = frozenset()
-    # The environments that the database belongs to; see `formats`.
+    # The environments that the database belongs to; see `sql.table_version`.
     owners: Sequence[str] = ()
     has_gates: bool = False
     # The rows of `controls_query` that all this was read from.
@@ -73,14 +73,14 @@ def read_controls(alias: str) -> Controls:
     """Read all controls with one query."""
     names, has_gates = split_marker(rows := controls_query(alias).texts())
     task_gates = [name for name in names if is_task_key(name)]
-    return Controls(frozenset(names), formats.names_in(names), has_gates, rows, task_gates)
+    return Controls(frozenset(names), table_version.names_in(names), has_gates, rows, task_gates)
 
 
 @lru_cache
 def controls_query(alias: str) -> sql.Precompiled:
     """Return the query for all controls."""
     paused = QueueControl.objects.using(alias).values_list("queue", flat=True)
-    owners = formats.owner_rows(alias).values_list("key", flat=True)
+    owners = table_version.owner_rows(alias).values_list("key", flat=True)
     gates = Ticket.objects.using(alias).marker()
     tasks = held_keys(alias).values_list("gate", flat=True)
     return sql.Precompiled.of(paused.union(owners, tasks, gates, all=True), prepare=True)

@@ -17,8 +17,8 @@ from django.db import Error, IntegrityError, connections, transaction
 from django.db.models import F
 
 from .. import sql
-from ..clock import Ahead
-from ..fields import seconds_between
+from ..db.clock import Ahead
+from ..db.fields import seconds_between
 from ..models import Job, Minute, Total, WorkerProcess
 from ..output.repeats import RepeatLog
 from ..sql import refusals

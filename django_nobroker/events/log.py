@@ -15,7 +15,7 @@ from typing import Any
 
 from django.conf import settings
 
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..exceptions import Terminated
 from ..middleware import opentelemetry, sentry
 from ..models import Job

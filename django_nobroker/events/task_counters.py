@@ -14,7 +14,7 @@ from datetime import datetime
 from django.db import Error, connections, transaction
 
 from .. import conf, sql
-from ..clock import Ahead
+from ..db.clock import Ahead
 from ..models import TaskInterval, TaskTotal
 from ..transitions import moves
 from ..values.task_counts import COLUMNS, SUMS, TaskCounts

@@ -12,10 +12,10 @@ from django.db import Error, connections
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_nobroker import sql
-from django_nobroker.clock import monotonic
+from django_nobroker.db.clock import monotonic
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from django_nobroker.values.exit_codes import BAD_USAGE as BAD_USAGE
 from django_nobroker.values.exit_codes import NO_DATABASE as NO_DATABASE
 from django_nobroker.values.exit_codes import NOT_MIGRATED, UNKNOWN_FORMAT
@@ -44,7 +44,7 @@ def require_database(alias: str, *, newest: bool = True) -> None:
     """
     try:
         connections[alias].ensure_connection()
-        found = formats.version(alias, newest=newest)
+        found = table_version.version(alias, newest=newest)
     except DatabaseNotReady as error:
         raise CommandError(str(error), returncode=NOT_MIGRATED) from error
     except ConnectionDoesNotExist as error:

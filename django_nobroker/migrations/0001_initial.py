@@ -1,10 +1,10 @@
 import django.db.models.deletion
 from django.db import migrations, models
 
-import django_nobroker.clock
-import django_nobroker.constraints
-import django_nobroker.fields
-import django_nobroker.indexes
+import django_nobroker.db.clock
+import django_nobroker.db.constraints
+import django_nobroker.db.fields
+import django_nobroker.db.indexes
 from django_nobroker import sql
 from django_nobroker.sql.migrating import RepeatableMigration
 
@@ -24,7 +24,7 @@ class Migration(RepeatableMigration):
             fields=[
                 (
                     "key",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         max_length=40, primary_key=True, serialize=False
                     ),
                 ),
@@ -40,33 +40,37 @@ class Migration(RepeatableMigration):
             fields=[
                 (
                     "identity",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         max_length=190, primary_key=True, serialize=False
                     ),
                 ),
                 (
                     "name",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=190),
                 ),
                 (
                     "host",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=255),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=255),
                 ),
                 ("pid", models.BigIntegerField(db_default=0)),
-                ("queues", django_nobroker.fields.RawTextField()),
+                ("queues", django_nobroker.db.fields.RawTextField()),
                 ("concurrency", models.IntegerField(db_default=1)),
                 ("running", models.IntegerField(db_default=0)),
                 (
                     "versions",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=255),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=255),
                 ),
                 (
                     "started_at",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
                 (
                     "heartbeat_at",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
             ],
             options={
@@ -78,19 +82,19 @@ class Migration(RepeatableMigration):
             name="Job",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("queue", django_nobroker.fields.KeyField(db_default="default", max_length=128)),
+                ("queue", django_nobroker.db.fields.KeyField(db_default="default", max_length=128)),
                 (
                     "task",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=255),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=255),
                 ),
                 (
                     "backend",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=64),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=64),
                 ),
-                ("payload_text", django_nobroker.fields.RawTextField(db_column="payload")),
+                ("payload_text", django_nobroker.db.fields.RawTextField(db_column="payload")),
                 (
                     "state",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         choices=[
                             ("ready", "Ready"),
                             ("leased", "Leased"),
@@ -105,7 +109,9 @@ class Migration(RepeatableMigration):
                 ("priority", models.SmallIntegerField(db_default=0)),
                 (
                     "available_at",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
                 ("attempts", models.SmallIntegerField(db_default=0)),
                 ("max_attempts", models.SmallIntegerField(db_default=5)),
@@ -114,33 +120,44 @@ class Migration(RepeatableMigration):
                 ("snoozes", models.IntegerField(db_default=0)),
                 (
                     "leased_by",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=190),
                 ),
-                ("leased_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("leased_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 (
                     "lease_expires_at",
-                    django_nobroker.fields.UTCDateTimeField(blank=True, null=True),
+                    django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True),
                 ),
-                ("started_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
-                ("job_id", django_nobroker.fields.KeyField(blank=True, max_length=190, null=True)),
-                ("subject", django_nobroker.fields.KeyField(blank=True, max_length=190, null=True)),
+                ("started_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
+                (
+                    "job_id",
+                    django_nobroker.db.fields.KeyField(blank=True, max_length=190, null=True),
+                ),
+                (
+                    "subject",
+                    django_nobroker.db.fields.KeyField(blank=True, max_length=190, null=True),
+                ),
                 (
                     "error_class",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=200),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=200),
                 ),
-                ("last_error", django_nobroker.fields.RawTextField(blank=True, null=True)),
-                ("unknown_since", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("last_error", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
+                (
+                    "unknown_since",
+                    django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True),
+                ),
                 ("progress", models.FloatField(blank=True, null=True)),
                 (
                     "progress_note",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=200),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=200),
                 ),
-                ("result", django_nobroker.fields.RawTextField(blank=True, null=True)),
+                ("result", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
                 (
                     "created_at",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
-                ("finished_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("finished_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
             ],
             options={
                 "db_table": "nobroker_job",
@@ -153,7 +170,7 @@ class Migration(RepeatableMigration):
                 ),
                 "default_permissions": ("view",),
                 "indexes": [
-                    django_nobroker.indexes.PartialIndex(
+                    django_nobroker.db.indexes.PartialIndex(
                         fields=["queue", "priority", "lease_losses", "available_at", "id"],
                         instead=[
                             "state",
@@ -166,24 +183,24 @@ class Migration(RepeatableMigration):
                         name="nobroker_job_lane",
                         where=models.Q(("state", "ready")),
                     ),
-                    django_nobroker.indexes.PartialIndex(
+                    django_nobroker.db.indexes.PartialIndex(
                         fields=["lease_expires_at"],
                         name="nobroker_job_expiry",
                         where=models.Q(("state", "leased")),
                     ),
-                    django_nobroker.indexes.PartialIndex(
+                    django_nobroker.db.indexes.PartialIndex(
                         fields=["state", "finished_at", "id"],
                         name="nobroker_job_settled",
                         where=models.Q(("state__in", ["done", "dead", "cancelled"])),
                     ),
-                    django_nobroker.indexes.PartialIndex(
+                    django_nobroker.db.indexes.PartialIndex(
                         fields=["subject"],
                         name="nobroker_job_subject",
                         where=models.Q(("subject__isnull", False)),
                     ),
                 ],
                 "constraints": [
-                    django_nobroker.indexes.KeyConstraint(
+                    django_nobroker.db.indexes.KeyConstraint(
                         fields=("queue", "job_id"), name="nobroker_job_key"
                     ),
                     models.CheckConstraint(
@@ -193,7 +210,7 @@ class Migration(RepeatableMigration):
                         name="nobroker_job_state_known",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidName("queue"),
+                        condition=django_nobroker.db.constraints.ValidName("queue"),
                         name="nobroker_job_queue_named",
                     ),
                     models.CheckConstraint(
@@ -221,37 +238,37 @@ class Migration(RepeatableMigration):
                         name="nobroker_job_end_dated",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.Between(
+                        condition=django_nobroker.db.constraints.Between(
                             "priority", least=-100, most=100
                         ),
                         name="nobroker_job_priority_bounded",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.Between(
+                        condition=django_nobroker.db.constraints.Between(
                             "attempts", least=0, most=32767
                         ),
                         name="nobroker_job_attempts_bounded",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.Between(
+                        condition=django_nobroker.db.constraints.Between(
                             "max_attempts", least=1, most=32767
                         ),
                         name="nobroker_job_max_attempts_bounded",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.Between(
+                        condition=django_nobroker.db.constraints.Between(
                             "fence", least=0, most=4611686018427387903
                         ),
                         name="nobroker_job_fence_bounded",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.Between(
+                        condition=django_nobroker.db.constraints.Between(
                             "lease_losses", least=0, most=32767
                         ),
                         name="nobroker_job_losses_bounded",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.Between(
+                        condition=django_nobroker.db.constraints.Between(
                             "snoozes", least=0, most=2000000000
                         ),
                         name="nobroker_job_snoozes_bounded",
@@ -265,31 +282,31 @@ class Migration(RepeatableMigration):
                         name="nobroker_job_progress_bounded",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("available_at"),
+                        condition=django_nobroker.db.constraints.ValidTime("available_at"),
                         name="nobroker_job_available_at_valid",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("leased_at"),
+                        condition=django_nobroker.db.constraints.ValidTime("leased_at"),
                         name="nobroker_job_leased_at_valid",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("lease_expires_at"),
+                        condition=django_nobroker.db.constraints.ValidTime("lease_expires_at"),
                         name="nobroker_job_lease_expires_at_valid",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("started_at"),
+                        condition=django_nobroker.db.constraints.ValidTime("started_at"),
                         name="nobroker_job_started_at_valid",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("unknown_since"),
+                        condition=django_nobroker.db.constraints.ValidTime("unknown_since"),
                         name="nobroker_job_unknown_since_valid",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("created_at"),
+                        condition=django_nobroker.db.constraints.ValidTime("created_at"),
                         name="nobroker_job_created_at_valid",
                     ),
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidTime("finished_at"),
+                        condition=django_nobroker.db.constraints.ValidTime("finished_at"),
                         name="nobroker_job_finished_at_valid",
                     ),
                 ],
@@ -303,19 +320,21 @@ class Migration(RepeatableMigration):
                 ("number", models.SmallIntegerField()),
                 (
                     "worker",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=190),
                 ),
-                ("started_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("started_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 (
                     "ended_at",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
                 (
                     "error_class",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=200),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=200),
                 ),
-                ("message", django_nobroker.fields.RawTextField(blank=True, null=True)),
-                ("traceback", django_nobroker.fields.RawTextField(blank=True, null=True)),
+                ("message", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
+                ("traceback", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
                 (
                     "job",
                     models.ForeignKey(
@@ -335,8 +354,8 @@ class Migration(RepeatableMigration):
             name="Minute",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("queue", django_nobroker.fields.KeyField(max_length=128)),
-                ("minute", django_nobroker.fields.UTCDateTimeField()),
+                ("queue", django_nobroker.db.fields.KeyField(max_length=128)),
+                ("minute", django_nobroker.db.fields.UTCDateTimeField()),
                 ("done", models.IntegerField(db_default=0)),
                 ("failed", models.IntegerField(db_default=0)),
                 ("dead", models.IntegerField(db_default=0)),
@@ -356,17 +375,19 @@ class Migration(RepeatableMigration):
             fields=[
                 (
                     "queue",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         max_length=128, primary_key=True, serialize=False
                     ),
                 ),
                 (
                     "paused_by",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=190),
                 ),
                 (
                     "paused_at",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
             ],
             options={
@@ -375,7 +396,7 @@ class Migration(RepeatableMigration):
                 "default_permissions": ("view",),
                 "constraints": [
                     models.CheckConstraint(
-                        condition=django_nobroker.constraints.ValidName("queue"),
+                        condition=django_nobroker.db.constraints.ValidName("queue"),
                         name="nobroker_queue_named",
                     )
                 ],

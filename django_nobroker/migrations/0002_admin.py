@@ -1,7 +1,7 @@
 from django.db import migrations, models
 
-import django_nobroker.constraints
-import django_nobroker.indexes
+import django_nobroker.db.constraints
+import django_nobroker.db.indexes
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -58,7 +58,7 @@ class Migration(RepeatableMigration):
         ),
         migrations.AddIndex(
             model_name="job",
-            index=django_nobroker.indexes.PartialIndex(
+            index=django_nobroker.db.indexes.PartialIndex(
                 fields=["finished_at", "id", "queue"],
                 instead=[],
                 name="nobroker_job_dead",
@@ -75,7 +75,7 @@ class Migration(RepeatableMigration):
         ),
         migrations.AddIndex(
             model_name="job",
-            index=django_nobroker.indexes.PartialIndex(
+            index=django_nobroker.db.indexes.PartialIndex(
                 fields=["subject", "id"],
                 name="nobroker_job_subject",
                 where=models.Q(("subject__isnull", False)),
@@ -85,8 +85,8 @@ class Migration(RepeatableMigration):
             model_name="attempt",
             constraint=models.CheckConstraint(
                 condition=models.Q(
-                    django_nobroker.constraints.ValidTime("started_at"),
-                    django_nobroker.constraints.ValidTime("ended_at"),
+                    django_nobroker.db.constraints.ValidTime("started_at"),
+                    django_nobroker.db.constraints.ValidTime("ended_at"),
                 ),
                 name="nobroker_attempt_readable",
             ),
@@ -95,11 +95,11 @@ class Migration(RepeatableMigration):
             model_name="minute",
             constraint=models.CheckConstraint(
                 condition=models.Q(
-                    django_nobroker.constraints.ValidName("queue"),
-                    django_nobroker.constraints.ValidTime("minute"),
-                    django_nobroker.constraints.Between("done", least=0, most=2147483647),
-                    django_nobroker.constraints.Between("failed", least=0, most=2147483647),
-                    django_nobroker.constraints.Between("dead", least=0, most=2147483647),
+                    django_nobroker.db.constraints.ValidName("queue"),
+                    django_nobroker.db.constraints.ValidTime("minute"),
+                    django_nobroker.db.constraints.Between("done", least=0, most=2147483647),
+                    django_nobroker.db.constraints.Between("failed", least=0, most=2147483647),
+                    django_nobroker.db.constraints.Between("dead", least=0, most=2147483647),
                     models.Q(("wait_seconds__gte", 0), ("wait_seconds__lte", 1000000000000000000)),
                     models.Q(("run_seconds__gte", 0), ("run_seconds__lte", 1000000000000000000)),
                 ),
@@ -109,7 +109,7 @@ class Migration(RepeatableMigration):
         migrations.AddConstraint(
             model_name="queuecontrol",
             constraint=models.CheckConstraint(
-                condition=models.Q(django_nobroker.constraints.ValidTime("paused_at")),
+                condition=models.Q(django_nobroker.db.constraints.ValidTime("paused_at")),
                 name="nobroker_queue_readable",
             ),
         ),
@@ -117,9 +117,9 @@ class Migration(RepeatableMigration):
             model_name="workerprocess",
             constraint=models.CheckConstraint(
                 condition=models.Q(
-                    django_nobroker.constraints.ValidTime("started_at"),
-                    django_nobroker.constraints.ValidTime("heartbeat_at"),
-                    django_nobroker.constraints.Between("concurrency", least=0, most=2147483647),
+                    django_nobroker.db.constraints.ValidTime("started_at"),
+                    django_nobroker.db.constraints.ValidTime("heartbeat_at"),
+                    django_nobroker.db.constraints.Between("concurrency", least=0, most=2147483647),
                 ),
                 name="nobroker_worker_readable",
             ),

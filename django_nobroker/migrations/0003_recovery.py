@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -14,11 +14,11 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="job",
             name="expired_seen_at",
-            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
         ),
         migrations.AddField(
             model_name="workerprocess",
             name="quiet_until",
-            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
         ),
     ]

@@ -1,8 +1,8 @@
 from django.db import migrations, models
 
-import django_nobroker.clock
-import django_nobroker.constraints
-import django_nobroker.fields
+import django_nobroker.db.clock
+import django_nobroker.db.constraints
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -16,11 +16,13 @@ class Migration(RepeatableMigration):
             name="PeriodicSetting",
             fields=[
                 ("id", models.SmallIntegerField(db_default=1, primary_key=True, serialize=False)),
-                ("fingerprint", django_nobroker.fields.KeyField(max_length=64)),
-                ("former", django_nobroker.fields.RawTextField(blank=True, null=True)),
+                ("fingerprint", django_nobroker.db.fields.KeyField(max_length=64)),
+                ("former", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
                 (
                     "held_until",
-                    django_nobroker.fields.UTCDateTimeField(db_default=django_nobroker.clock.Now()),
+                    django_nobroker.db.fields.UTCDateTimeField(
+                        db_default=django_nobroker.db.clock.Now()
+                    ),
                 ),
             ],
             options={
@@ -28,7 +30,7 @@ class Migration(RepeatableMigration):
                 "default_permissions": (),
                 "constraints": [
                     models.CheckConstraint(
-                        condition=models.Q(django_nobroker.constraints.ValidTime("held_until")),
+                        condition=models.Q(django_nobroker.db.constraints.ValidTime("held_until")),
                         name="nobroker_periodic_readable",
                     )
                 ],
@@ -39,37 +41,37 @@ class Migration(RepeatableMigration):
             fields=[
                 (
                     "name",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         max_length=128, primary_key=True, serialize=False
                     ),
                 ),
-                ("queue", django_nobroker.fields.KeyField(db_default="default", max_length=128)),
+                ("queue", django_nobroker.db.fields.KeyField(db_default="default", max_length=128)),
                 (
                     "task",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=255),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=255),
                 ),
-                ("payload_text", django_nobroker.fields.RawTextField(db_column="payload")),
+                ("payload_text", django_nobroker.db.fields.RawTextField(db_column="payload")),
                 ("priority", models.SmallIntegerField(db_default=0)),
                 ("max_attempts", models.SmallIntegerField(blank=True, null=True)),
                 ("every", models.IntegerField(blank=True, null=True)),
                 (
                     "cron",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=190),
                 ),
-                ("timezone", django_nobroker.fields.KeyField(db_default="UTC", max_length=64)),
+                ("timezone", django_nobroker.db.fields.KeyField(db_default="UTC", max_length=64)),
                 ("overlap", models.BooleanField(db_default=False)),
                 ("from_settings", models.BooleanField(db_default=False)),
                 ("revision", models.BigIntegerField(db_default=0)),
-                ("next_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
-                ("last_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("next_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
+                ("last_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 ("last_job", models.BigIntegerField(blank=True, null=True)),
                 ("skipped", models.IntegerField(db_default=0)),
-                ("skipped_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("skipped_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 ("skipped_for", models.BigIntegerField(blank=True, null=True)),
-                ("paused_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("paused_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 (
                     "paused_by",
-                    django_nobroker.fields.KeyField(blank=True, db_default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, db_default="", max_length=190),
                 ),
             ],
             options={
@@ -85,29 +87,31 @@ class Migration(RepeatableMigration):
                 "constraints": [
                     models.CheckConstraint(
                         condition=models.Q(
-                            django_nobroker.constraints.ValidName("queue"),
-                            django_nobroker.constraints.Between("priority", least=-100, most=100),
-                            django_nobroker.constraints.Between(
+                            django_nobroker.db.constraints.ValidName("queue"),
+                            django_nobroker.db.constraints.Between(
+                                "priority", least=-100, most=100
+                            ),
+                            django_nobroker.db.constraints.Between(
                                 "skipped", least=0, most=2147483647
                             ),
                             models.Q(
                                 ("max_attempts__isnull", True),
-                                django_nobroker.constraints.Between(
+                                django_nobroker.db.constraints.Between(
                                     "max_attempts", least=1, most=32767
                                 ),
                                 _connector="OR",
                             ),
                             models.Q(
                                 ("every__isnull", True),
-                                django_nobroker.constraints.Between(
+                                django_nobroker.db.constraints.Between(
                                     "every", least=1, most=2147483647
                                 ),
                                 _connector="OR",
                             ),
-                            django_nobroker.constraints.ValidTime("next_at"),
-                            django_nobroker.constraints.ValidTime("last_at"),
-                            django_nobroker.constraints.ValidTime("skipped_at"),
-                            django_nobroker.constraints.ValidTime("paused_at"),
+                            django_nobroker.db.constraints.ValidTime("next_at"),
+                            django_nobroker.db.constraints.ValidTime("last_at"),
+                            django_nobroker.db.constraints.ValidTime("skipped_at"),
+                            django_nobroker.db.constraints.ValidTime("paused_at"),
                         ),
                         name="nobroker_schedule_readable",
                     ),

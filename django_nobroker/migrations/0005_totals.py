@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -14,7 +14,7 @@ class Migration(RepeatableMigration):
             name="Total",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("queue", django_nobroker.fields.KeyField(max_length=128, unique=True)),
+                ("queue", django_nobroker.db.fields.KeyField(max_length=128, unique=True)),
                 ("done", models.BigIntegerField(db_default=0)),
                 ("failed", models.BigIntegerField(db_default=0)),
                 ("dead", models.BigIntegerField(db_default=0)),

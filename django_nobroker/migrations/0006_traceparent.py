@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -14,6 +14,6 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="job",
             name="traceparent",
-            field=django_nobroker.fields.AsciiField(blank=True, max_length=55, null=True),
+            field=django_nobroker.db.fields.AsciiField(blank=True, max_length=55, null=True),
         ),
     ]

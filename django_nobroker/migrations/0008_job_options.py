@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker import sql
 from django_nobroker.sql.migrating import RepeatableMigration
 
@@ -22,12 +22,14 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="job",
             name="metadata_text",
-            field=django_nobroker.fields.RawTextField(blank=True, db_column="metadata", null=True),
+            field=django_nobroker.db.fields.RawTextField(
+                blank=True, db_column="metadata", null=True
+            ),
         ),
         migrations.AddField(
             model_name="job",
             name="expires_at",
-            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
         ),
         migrations.AddField(
             model_name="job",

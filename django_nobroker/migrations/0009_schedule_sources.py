@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -13,16 +13,16 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="periodicsetting",
             name="conflict_since",
-            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
         ),
         migrations.AddField(
             model_name="periodicsetting",
             name="conflict_until",
-            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
         ),
         migrations.AddField(
             model_name="schedule",
             name="inherits",
-            field=django_nobroker.fields.KeyField(blank=True, max_length=64, null=True),
+            field=django_nobroker.db.fields.KeyField(blank=True, max_length=64, null=True),
         ),
     ]

@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -13,7 +13,7 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="schedule",
             name="expires_text",
-            field=django_nobroker.fields.KeyField(
+            field=django_nobroker.db.fields.KeyField(
                 blank=True, db_column="expires", max_length=64, null=True
             ),
         ),

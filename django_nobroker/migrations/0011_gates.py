@@ -1,7 +1,7 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
-import django_nobroker.indexes
+import django_nobroker.db.fields
+import django_nobroker.db.indexes
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -31,10 +31,10 @@ class Migration(RepeatableMigration):
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("job", models.BigIntegerField(blank=True, null=True)),
-                ("gate", django_nobroker.fields.KeyField(blank=True, max_length=190)),
+                ("gate", django_nobroker.db.fields.KeyField(blank=True, max_length=190)),
                 (
                     "kind",
-                    django_nobroker.fields.AsciiField(
+                    django_nobroker.db.fields.AsciiField(
                         choices=[
                             ("after", "After"),
                             ("after_ended", "After Ended"),
@@ -50,7 +50,7 @@ class Migration(RepeatableMigration):
                 ),
                 (
                     "state",
-                    django_nobroker.fields.AsciiField(
+                    django_nobroker.db.fields.AsciiField(
                         choices=[
                             ("idle", "Idle"),
                             ("waiting", "Waiting"),
@@ -66,7 +66,7 @@ class Migration(RepeatableMigration):
                 ),
                 (
                     "mode",
-                    django_nobroker.fields.AsciiField(
+                    django_nobroker.db.fields.AsciiField(
                         blank=True,
                         choices=[
                             ("started", "Started"),
@@ -79,9 +79,9 @@ class Migration(RepeatableMigration):
                 ),
                 ("slots", models.IntegerField(default=1)),
                 ("period", models.FloatField(default=0)),
-                ("deadline", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
-                ("check_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
-                ("result", django_nobroker.fields.RawTextField(blank=True, null=True)),
+                ("deadline", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
+                ("check_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
+                ("result", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
             ],
             options={
                 "db_table": "nobroker_ticket",
@@ -92,7 +92,7 @@ class Migration(RepeatableMigration):
                     ),
                     models.Index(fields=["job"], name="nobroker_ticket_job"),
                     models.Index(fields=["state", "id"], name="nobroker_ticket_state"),
-                    django_nobroker.indexes.PartialIndex(
+                    django_nobroker.db.indexes.PartialIndex(
                         fields=["check_at", "id"],
                         name="nobroker_ticket_check",
                         where=models.Q(("check_at__isnull", False)),

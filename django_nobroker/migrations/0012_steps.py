@@ -1,7 +1,7 @@
 import django.db.models.deletion
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -15,22 +15,25 @@ class Migration(RepeatableMigration):
             name="Step",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("name", django_nobroker.fields.KeyField(max_length=190)),
+                ("name", django_nobroker.db.fields.KeyField(max_length=190)),
                 (
                     "kind",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         choices=[("step", "Step"), ("each", "Each"), ("sleep", "Sleep")],
                         max_length=10,
                     ),
                 ),
-                ("value", django_nobroker.fields.RawTextField(blank=True, null=True)),
+                ("value", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
                 ("fence", models.BigIntegerField(default=0)),
                 ("rows_done", models.BigIntegerField(default=0)),
                 ("rows_total", models.BigIntegerField(default=0)),
                 ("seconds", models.FloatField(default=0.0)),
-                ("wake_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
-                ("saved_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
-                ("finished_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
+                ("wake_at", django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True)),
+                ("saved_at", django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True)),
+                (
+                    "finished_at",
+                    django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
+                ),
                 (
                     "job",
                     models.ForeignKey(

@@ -1,8 +1,8 @@
 from django.db import migrations, models
 
-import django_nobroker.clock
-import django_nobroker.fields
-import django_nobroker.indexes
+import django_nobroker.db.clock
+import django_nobroker.db.fields
+import django_nobroker.db.indexes
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -23,7 +23,7 @@ def record_batches(apps, schema_editor):
         rows = [
             records.model(
                 id=gate.removeprefix("batch:"),
-                created_at=times.get(job) or django_nobroker.clock.Now(),
+                created_at=times.get(job) or django_nobroker.db.clock.Now(),
             )
             for gate, job in chunk
         ]
@@ -39,7 +39,7 @@ class Migration(RepeatableMigration):
         migrations.AlterField(
             model_name="ticket",
             name="state",
-            field=django_nobroker.fields.AsciiField(
+            field=django_nobroker.db.fields.AsciiField(
                 choices=[
                     ("idle", "Idle"),
                     ("waiting", "Waiting"),
@@ -59,16 +59,19 @@ class Migration(RepeatableMigration):
             fields=[
                 (
                     "id",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         max_length=32, primary_key=True, serialize=False
                     ),
                 ),
-                ("name", django_nobroker.fields.KeyField(blank=True, max_length=190)),
-                ("subject", django_nobroker.fields.KeyField(blank=True, max_length=190, null=True)),
+                ("name", django_nobroker.db.fields.KeyField(blank=True, max_length=190)),
+                (
+                    "subject",
+                    django_nobroker.db.fields.KeyField(blank=True, max_length=190, null=True),
+                ),
                 (
                     "created_at",
-                    django_nobroker.fields.UncheckedTimeField(
-                        db_default=django_nobroker.clock.Now()
+                    django_nobroker.db.fields.UncheckedTimeField(
+                        db_default=django_nobroker.db.clock.Now()
                     ),
                 ),
                 ("version", models.BigIntegerField(db_default=0)),
@@ -80,7 +83,7 @@ class Migration(RepeatableMigration):
                 "default_permissions": (),
                 "indexes": [
                     models.Index(fields=["created_at", "id"], name="nobroker_batch_created"),
-                    django_nobroker.indexes.PartialIndex(
+                    django_nobroker.db.indexes.PartialIndex(
                         fields=["subject", "created_at"],
                         name="nobroker_batch_subject",
                         where=models.Q(("subject__isnull", False)),

@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -13,6 +13,6 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="job",
             name="progress_at",
-            field=django_nobroker.fields.UncheckedTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
         ),
     ]

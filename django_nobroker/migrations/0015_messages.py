@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -20,7 +20,7 @@ class Migration(RepeatableMigration):
         migrations.AlterField(
             model_name="step",
             name="kind",
-            field=django_nobroker.fields.KeyField(
+            field=django_nobroker.db.fields.KeyField(
                 choices=[
                     ("step", "Step"),
                     ("each", "Each"),

@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -14,11 +14,11 @@ class Migration(RepeatableMigration):
             name="CeleryRecord",
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
-                ("kind", django_nobroker.fields.AsciiField(max_length=16)),
-                ("key", django_nobroker.fields.KeyField(max_length=190)),
-                ("name", django_nobroker.fields.KeyField(max_length=190)),
-                ("value", django_nobroker.fields.RawTextField()),
-                ("expires_at", django_nobroker.fields.UncheckedTimeField()),
+                ("kind", django_nobroker.db.fields.AsciiField(max_length=16)),
+                ("key", django_nobroker.db.fields.KeyField(max_length=190)),
+                ("name", django_nobroker.db.fields.KeyField(max_length=190)),
+                ("value", django_nobroker.db.fields.RawTextField()),
+                ("expires_at", django_nobroker.db.fields.UncheckedTimeField()),
             ],
             options={
                 "db_table": "nobroker_celery",

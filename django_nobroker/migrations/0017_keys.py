@@ -2,8 +2,8 @@ import datetime
 
 from django.db import migrations, models
 
-import django_nobroker.fields
-import django_nobroker.indexes
+import django_nobroker.db.fields
+import django_nobroker.db.indexes
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -18,19 +18,19 @@ class Migration(RepeatableMigration):
             fields=[
                 (
                     "gate",
-                    django_nobroker.fields.KeyField(
+                    django_nobroker.db.fields.KeyField(
                         max_length=190, primary_key=True, serialize=False
                     ),
                 ),
                 ("count", models.IntegerField(blank=True, null=True)),
                 ("period", models.FloatField(blank=True, null=True)),
                 ("newest_job", models.BigIntegerField(default=0)),
-                ("used_at", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("used_at", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 ("override", models.IntegerField(blank=True, null=True)),
-                ("paused_until", django_nobroker.fields.UTCDateTimeField(blank=True, null=True)),
+                ("paused_until", django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True)),
                 (
                     "paused_by",
-                    django_nobroker.fields.KeyField(blank=True, default="", max_length=190),
+                    django_nobroker.db.fields.KeyField(blank=True, default="", max_length=190),
                 ),
             ],
             options={
@@ -47,7 +47,7 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="ticket",
             name="due_at",
-            field=django_nobroker.fields.UTCDateTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True),
         ),
         migrations.AddField(
             model_name="ticket",
@@ -57,7 +57,7 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="ticket",
             name="reached_at",
-            field=django_nobroker.fields.UTCDateTimeField(
+            field=django_nobroker.db.fields.UTCDateTimeField(
                 db_default=datetime.datetime(1970, 1, 1, 0, 0, tzinfo=datetime.UTC),
                 default=datetime.datetime(1970, 1, 1, 0, 0, tzinfo=datetime.UTC),
             ),
@@ -65,7 +65,7 @@ class Migration(RepeatableMigration):
         migrations.AlterField(
             model_name="ticket",
             name="mode",
-            field=django_nobroker.fields.AsciiField(
+            field=django_nobroker.db.fields.AsciiField(
                 blank=True,
                 choices=[
                     ("started", "Started"),
@@ -79,7 +79,7 @@ class Migration(RepeatableMigration):
         ),
         migrations.AddIndex(
             model_name="ticket",
-            index=django_nobroker.indexes.PartialIndex(
+            index=django_nobroker.db.indexes.PartialIndex(
                 fields=["gate", "rank", "reached_at", "job"],
                 instead=["gate", "state", "rank", "reached_at", "job"],
                 name="nobroker_ticket_line",
@@ -92,7 +92,7 @@ class Migration(RepeatableMigration):
         ),
         migrations.AddIndex(
             model_name="keycontrol",
-            index=django_nobroker.indexes.PartialIndex(
+            index=django_nobroker.db.indexes.PartialIndex(
                 fields=["paused_until"],
                 name="nobroker_key_paused",
                 where=models.Q(("paused_until__isnull", False)),

@@ -1,7 +1,7 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
-import django_nobroker.indexes
+import django_nobroker.db.fields
+import django_nobroker.db.indexes
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -12,18 +12,18 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="ticket",
             name="held_for",
-            field=django_nobroker.fields.RawTextField(blank=True, null=True),
+            field=django_nobroker.db.fields.RawTextField(blank=True, null=True),
         ),
         migrations.AddField(
             model_name="ticket",
             name="queue",
-            field=django_nobroker.fields.KeyField(
+            field=django_nobroker.db.fields.KeyField(
                 blank=True, db_default="", default="", max_length=128
             ),
         ),
         migrations.AddIndex(
             model_name="ticket",
-            index=django_nobroker.indexes.PartialIndex(
+            index=django_nobroker.db.indexes.PartialIndex(
                 fields=["gate", "queue", "rank", "reached_at", "job"],
                 instead=["gate", "state", "queue", "rank", "reached_at", "job"],
                 name="nobroker_ticket_queue",
@@ -32,7 +32,7 @@ class Migration(RepeatableMigration):
         ),
         migrations.AddIndex(
             model_name="ticket",
-            index=django_nobroker.indexes.PartialIndex(
+            index=django_nobroker.db.indexes.PartialIndex(
                 fields=["queue"],
                 instead=["state", "queue"],
                 name="nobroker_ticket_holder",

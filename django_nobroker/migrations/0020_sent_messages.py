@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker import sql
 from django_nobroker.sql.migrating import RepeatableMigration
 
@@ -18,9 +18,12 @@ class Migration(RepeatableMigration):
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("job", models.BigIntegerField()),
-                ("name", django_nobroker.fields.KeyField(max_length=190)),
-                ("value", django_nobroker.fields.RawTextField(blank=True, null=True)),
-                ("delivered_at", django_nobroker.fields.UncheckedTimeField(blank=True, null=True)),
+                ("name", django_nobroker.db.fields.KeyField(max_length=190)),
+                ("value", django_nobroker.db.fields.RawTextField(blank=True, null=True)),
+                (
+                    "delivered_at",
+                    django_nobroker.db.fields.UncheckedTimeField(blank=True, null=True),
+                ),
             ],
             options={
                 "db_table": "nobroker_message",
@@ -36,7 +39,7 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="step",
             name="checksum",
-            field=django_nobroker.fields.AsciiField(blank=True, max_length=32, null=True),
+            field=django_nobroker.db.fields.AsciiField(blank=True, max_length=32, null=True),
         ),
         migrations.RunPython(tune, migrations.RunPython.noop),
     ]

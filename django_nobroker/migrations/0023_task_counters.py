@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -14,8 +14,8 @@ class Migration(RepeatableMigration):
             name="TaskTotal",
             fields=[
                 ("id", models.BigIntegerField(primary_key=True, serialize=False)),
-                ("name", django_nobroker.fields.KeyField(max_length=255)),
-                ("since", django_nobroker.fields.UTCDateTimeField()),
+                ("name", django_nobroker.db.fields.KeyField(max_length=255)),
+                ("since", django_nobroker.db.fields.UTCDateTimeField()),
                 ("done", models.BigIntegerField(default=0)),
                 ("failed", models.BigIntegerField(default=0)),
                 ("dead", models.BigIntegerField(default=0)),
@@ -31,14 +31,14 @@ class Migration(RepeatableMigration):
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("task", models.BigIntegerField()),
-                ("start", django_nobroker.fields.UTCDateTimeField()),
+                ("start", django_nobroker.db.fields.UTCDateTimeField()),
                 ("minutes", models.SmallIntegerField()),
                 ("done", models.IntegerField()),
                 ("failed", models.IntegerField()),
                 ("dead", models.IntegerField()),
                 ("run_seconds", models.FloatField()),
                 ("longest", models.FloatField()),
-                ("histogram", django_nobroker.fields.RawTextField()),
+                ("histogram", django_nobroker.db.fields.RawTextField()),
             ],
             options={
                 "db_table": "nobroker_task_interval",

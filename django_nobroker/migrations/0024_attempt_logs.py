@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker import sql
 from django_nobroker.sql.migrating import RepeatableMigration
 
@@ -20,9 +20,9 @@ class Migration(RepeatableMigration):
                 ("job", models.BigIntegerField()),
                 ("fence", models.BigIntegerField()),
                 ("attempt", models.SmallIntegerField()),
-                ("leased_at", django_nobroker.fields.UTCDateTimeField()),
+                ("leased_at", django_nobroker.db.fields.UTCDateTimeField()),
                 ("payload_checksum", models.BigIntegerField(blank=True, null=True)),
-                ("text", django_nobroker.fields.RawTextField()),
+                ("text", django_nobroker.db.fields.RawTextField()),
             ],
             options={
                 "db_table": "nobroker_log",

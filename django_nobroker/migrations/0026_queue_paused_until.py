@@ -1,6 +1,6 @@
 from django.db import migrations
 
-import django_nobroker.fields
+import django_nobroker.db.fields
 from django_nobroker.sql.migrating import RepeatableMigration
 
 
@@ -11,6 +11,6 @@ class Migration(RepeatableMigration):
         migrations.AddField(
             model_name="queuecontrol",
             name="paused_until",
-            field=django_nobroker.fields.UTCDateTimeField(blank=True, null=True),
+            field=django_nobroker.db.fields.UTCDateTimeField(blank=True, null=True),
         ),
     ]

@@ -8,8 +8,8 @@ from typing import Any
 from django.db import models
 from django.db.models.lookups import Exact, In
 
+from ..db.fields import KeyField
 from ..exceptions import QueueError
-from ..fields import KeyField
 from ..values import names
 from ..values.keys import subject_of
 

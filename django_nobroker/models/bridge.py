@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import models
 
-from ..fields import AsciiField, KeyField, RawTextField, UncheckedTimeField
+from ..db.fields import AsciiField, KeyField, RawTextField, UncheckedTimeField
 from .base import PinnedModel
 from .job import KEY_LENGTH
 

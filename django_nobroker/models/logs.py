@@ -6,7 +6,7 @@ from datetime import datetime
 
 from django.db import models
 
-from ..fields import Column, RawTextField, UTCDateTimeField
+from ..db.fields import Column, RawTextField, UTCDateTimeField
 from .base import PinnedModel
 
 

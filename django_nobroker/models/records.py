@@ -10,9 +10,9 @@ from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Ahead, Now
-from ..constraints import Between, ValidName, ValidTime
-from ..fields import Column, KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
+from ..db.clock import Ahead, Now
+from ..db.constraints import Between, ValidName, ValidTime
+from ..db.fields import Column, KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
 from ..values.queue_filter import QueueFilter
 from .base import PinnedModel
 from .job import KEY_LENGTH, QUEUE_LENGTH, Job

@@ -9,9 +9,9 @@ from django.db import models
 from django.db.models import OuterRef, Q, Subquery
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Now
-from ..constraints import Between, ValidName, ValidTime
-from ..fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
+from ..db.clock import Now
+from ..db.constraints import Between, ValidName, ValidTime
+from ..db.fields import KeyField, RawTextField, UncheckedTimeField, UTCDateTimeField
 from ..values import payloads
 from ..values.recurrence import CRON_LENGTH, MOST_SECONDS, NAME_LENGTH, SUBJECT, ZONE_LENGTH, Times
 from .base import PinnedModel

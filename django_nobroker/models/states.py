@@ -8,7 +8,7 @@ from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from ..clock import Ahead, Now
+from ..db.clock import Ahead, Now
 from ..values.arguments import EARLIEST
 
 

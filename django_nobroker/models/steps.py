@@ -7,7 +7,7 @@ from typing import Any
 from django.db import models
 from django.db.models import Q
 
-from ..fields import AsciiField, KeyField, RawTextField, UncheckedTimeField
+from ..db.fields import AsciiField, KeyField, RawTextField, UncheckedTimeField
 from .base import PinnedModel
 from .job import KEY_LENGTH, Job
 

@@ -7,7 +7,7 @@ from hashlib import sha256
 
 from django.db import models
 
-from ..fields import Column, KeyField, RawTextField, UTCDateTimeField
+from ..db.fields import Column, KeyField, RawTextField, UTCDateTimeField
 from .base import PinnedModel
 
 

@@ -14,9 +14,9 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from .. import conf
-from ..fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
+from ..db.fields import AsciiField, KeyField, RawTextField, UTCDateTimeField
+from ..db.indexes import PartialIndex
 from ..gates import MAX_COUNT
-from ..indexes import PartialIndex
 from ..values import payloads
 from ..values.arguments import EARLIEST
 from ..values.keys import masked_key

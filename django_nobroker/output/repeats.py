@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from ..clock import monotonic
+from ..db.clock import monotonic
 
 logger = logging.getLogger("django_nobroker")
 

@@ -20,11 +20,12 @@ from django.utils.translation import gettext as _
 from .. import conf, tasks
 from ..exceptions import SerializationError
 from ..integrations import adapters
+from ..masking import masks
+from ..masking.redaction import Redactor, hide_generated
 from ..models import Job, Schedule, Step
 from ..tasks.secrets import ALL, secret_positions
-from ..values import masks, payloads
+from ..values import payloads
 from ..values.failures import Failure
-from ..values.redaction import Redactor, hide_generated
 
 # Control characters except tab and newline, invisible and bidirectional characters, which could
 # mislead a reader or a terminal, and surrogates, which cannot be encoded.

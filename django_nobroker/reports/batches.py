@@ -17,7 +17,7 @@ from ..models.conditions import PerRow
 from ..models.tickets import BATCH_PREFIX
 from ..output.texts import JobTexts
 from ..transitions.dependants import BATCH_CANCELLED
-from .figures import number
+from .formatting import number
 
 # The states that `count_members` reports, in the order of a progress bar.
 LABELS = {

@@ -14,7 +14,7 @@ from django.db.models import Sum
 
 from .. import sql
 from ..models import Schedule, State, TaskTotal, Total, WorkerProcess
-from ..sql import formats
+from ..sql import table_version
 from ..values.task_counts import SUMS
 from . import schedules
 from .health import Depth, Facts, stalls
@@ -135,7 +135,7 @@ def _project_gauges(facts: Facts) -> Iterable[str]:
         ),
         "nobroker_other_environment": (
             "1 if the database belongs to another ENVIRONMENT, so no jobs run.",
-            int(formats.guard(alias) is not None),
+            int(table_version.guard(alias) is not None),
         ),
     }
     for name, (description, value) in gauges.items():

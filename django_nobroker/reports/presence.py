@@ -15,9 +15,9 @@ from django.db import connections
 from django.utils.functional import cached_property
 
 from .. import sql
-from ..clock import Now
 from ..conf import current
-from ..indexes import WrittenOut
+from ..db.clock import Now
+from ..db.indexes import WrittenOut
 from ..models import HEARTBEAT_EVERY, Job, State, WorkerProcess
 from ..values.queue_filter import QueueFilter
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from django.db.models import Case, F, OuterRef, Q, Subquery, Value, When
 
-from ..clock import Ahead, Now
 from ..conf import current
+from ..db.clock import Ahead, Now
 from ..models import GONE_AFTER, UNFINISHED, Job, PeriodicSetting, QueueControl, Schedule
 from ..tasks.periodic import wanted
 from .jobs.states import CONDITIONS

@@ -11,15 +11,15 @@ from django.db import Error
 from django.utils.translation import gettext as _
 
 from .. import conf
-from ..clock import Now
+from ..db.clock import Now
 from ..models import BLOCKED_TIME, TaskTotal
 from ..models.tickets import gate_of_task, task_of_gate
 from ..tasks.databases import is_same_database, job_databases
 from ..transitions.gates.holding import gates_of
 from ..transitions.gates.task_controls import held_keys
-from . import figures
+from . import formatting
 from .access import is_hidden
-from .figures import Moment
+from .formatting import Moment
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class HeldTask:
         """The state in a few words."""
         if self.is_paused:
             return _("Paused")
-        return _("Throttled to %s at a time") % figures.number(self.throttle or 0)
+        return _("Throttled to %s at a time") % formatting.number(self.throttle or 0)
 
     @property
     def description(self) -> str:
@@ -52,7 +52,7 @@ class HeldTask:
         else:
             text = _("The task was throttled to %(count)s at a time by %(who)s %(when)s.")
             text = text if self.paused_by else _("The task is throttled to %(count)s at a time.")
-        since, count = Moment(self.paused_at, self.now), figures.number(self.throttle or 0)
+        since, count = Moment(self.paused_at, self.now), formatting.number(self.throttle or 0)
         text %= {"who": self.paused_by, "when": since.away, "count": count}
         if self.paused_until is not None:
             text += " " + _("The pause ends %s.") % Moment(self.paused_until, self.now).away

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from django.db import connections
 from django.db.models import QuerySet
 
-from ..fields import BytewiseMixin, UTCDateTimeField
+from ..db.fields import BytewiseMixin, UTCDateTimeField
 from .assignments import filled
 from .preparing import fetch
 

@@ -15,7 +15,7 @@ from typing import Any
 from django.db import DatabaseError, OperationalError, ProgrammingError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ..clock import monotonic
+from ..db.clock import monotonic
 from .poolers import has_pooler
 from .session_values import asked
 

@@ -14,7 +14,7 @@ from typing import Any
 from django.db import connections
 from django.db.models import Value
 
-from ..fields import FROM, LATE, UncheckedTimeField
+from ..db.fields import FROM, LATE, UncheckedTimeField
 from ..models import Job
 from .assignments import GivenParameter, Transition, compile_expression, job_compiler
 

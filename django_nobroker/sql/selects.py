@@ -17,7 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model
 from django.db.models.base import ModelState
 
-from ..fields import UTCDateTimeField
+from ..db.fields import UTCDateTimeField
 from .assignments import job_compiler
 from .preparing import fetch
 

@@ -16,7 +16,7 @@ from django.db.models import OuterRef, Subquery
 from django.db.models.constants import OnConflict
 from django.db.models.functions import Length
 
-from ..clock import Now
+from ..db.clock import Now
 from ..models import Job, KeyControl, State, Ticket
 from .assignments import compile_expression, job_compiler
 from .base import Dialect

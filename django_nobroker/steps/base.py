@@ -17,7 +17,7 @@ from django.utils.asyncio import async_unsafe
 from django.utils.functional import cached_property
 
 from .. import compat, sql
-from ..clock import Now
+from ..db.clock import Now
 from ..exceptions import LeaseLost, QueueError, SerializationError, StepError
 from ..models import Job, Step
 from ..output.texts import remember_secrets

@@ -13,7 +13,7 @@ from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.db.models import Manager, QuerySet
 from django.utils.functional import cached_property
 
-from ..clock import Ahead, Now
+from ..db.clock import Ahead, Now
 from ..exceptions import MessageTimeout
 from ..interrupts import interruptible
 from ..models import Step

@@ -14,7 +14,7 @@ from asgiref.sync import sync_to_async
 from django.db import connections
 
 from .. import compat
-from ..clock import Now, monotonic
+from ..db.clock import Now, monotonic
 from ..models import Step
 from ..output.texts import remember_secrets
 from ..values.failures import original_error

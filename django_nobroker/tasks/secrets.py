@@ -13,7 +13,7 @@ from typing import Any
 
 from ..exceptions import NotATask, UnknownTask
 from ..integrations import adapters
-from ..values import masks
+from ..masking import masks
 from . import SUPPORTED, find
 from .calls import without_context_managers
 

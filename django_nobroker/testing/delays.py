@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from django.db.models import Exists, Min, OuterRef, Q
 
 from .. import transitions
-from ..clock import Now
+from ..db.clock import Now
 from ..exceptions import QueueError
 from ..models import (
     BLOCKED_OFFSET,

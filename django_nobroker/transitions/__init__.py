@@ -29,18 +29,10 @@ from .operate import (
     withdraw,
 )
 from .pauses import pause, resume
+from .reaping import PATIENCE, REAP_CHUNK, HeldUp, note_expired, queues_with_expired, reap, recover
 from .reruns import rerun
 from .retention import prune
-from .sweep import (
-    PATIENCE,
-    REAP_CHUNK,
-    HeldUp,
-    note_expired,
-    queues_with_expired,
-    reap,
-    recover,
-)
-from .timeboxed import Round, cancel_for, change_for, requeue_for
+from .timeboxed import Portion, cancel_for, change_for, requeue_for
 from .transfers import export_jobs, import_jobs
 
 __all__ = [
@@ -52,7 +44,7 @@ __all__ = [
     "CompactionResult",
     "HeldUp",
     "JobNotification",
-    "Round",
+    "Portion",
     "announce",
     "batches",
     "call",

@@ -12,7 +12,7 @@ from django.db import Error, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import sql
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..exceptions import QueueError
 
 Result = TypeVar("Result")

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from django.db import transaction
 
 from .. import conf
+from ..masking.redaction import Redactor
 from ..models import Attempt, Job, Step
 from ..policies import TIMEOUT
 from ..tasks.secrets import secret_positions
 from ..values import metadata
-from ..values.redaction import Redactor
 from . import logs
 from .conflicts import retry_on_conflict
 from .operate import edit, requeue

@@ -14,7 +14,7 @@ from django.db.models.functions import Coalesce
 from django.db.models.lookups import In
 
 from .. import sql
-from ..fields import KeyField
+from ..db.fields import KeyField
 from ..models import UNFINISHED, Job, State
 from ..values.chunks import chunked
 

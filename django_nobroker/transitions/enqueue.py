@@ -22,7 +22,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.functional import cached_property
 
 from .. import compat, conf, sql
-from ..clock import Ahead
+from ..db.clock import Ahead
 from ..exceptions import KeyTaken, QueueError, SerializationError
 from ..gates import Gates, override
 from ..integrations import adapters, telemetry

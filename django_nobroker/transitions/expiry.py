@@ -19,7 +19,7 @@ from django.db.models import Q
 from django.db.models.lookups import GreaterThanOrEqual
 
 from .. import sql
-from ..clock import Ahead
+from ..db.clock import Ahead
 from ..exceptions import JobExpired, SerializationError, UnknownTask
 from ..models import Job, State
 from ..values import metadata

@@ -12,7 +12,7 @@ from typing import Any
 from django.db import connections, transaction
 
 from .. import sql
-from ..clock import Now
+from ..db.clock import Now
 from ..models import Job, State, Step, Ticket
 
 # The highest ID that rows being loaded refer to, by database alias.

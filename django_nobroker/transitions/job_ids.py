@@ -16,15 +16,15 @@ from django.db import DatabaseError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import sql
-from ..clock import Now
+from ..db.clock import Now
 from ..exceptions import KeyTaken, QueueError, SerializationError
 from ..models import Job, State
 from ..sql.rows import instance
+from ..sql.times import database_time
 from ..values import names
 from .conflicts import retry_on_conflict
 from .moves import REPLACED
 from .placeholders import Placeholders
-from .times import database_time
 
 logger = logging.getLogger("django_nobroker")
 

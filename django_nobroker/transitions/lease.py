@@ -14,7 +14,7 @@ from django.db.models import F
 from django.db.models.functions import Least
 
 from .. import compat, sql
-from ..clock import Ahead, Now, TimeOr, monotonic
+from ..db.clock import Ahead, Now, TimeOr, monotonic
 from ..exceptions import LeaseInTransaction
 from ..models import COUNT_LIMIT, Job, State, Step, fence_after
 from ..sql.optional_tables import savepoint_if_atomic

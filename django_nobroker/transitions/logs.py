@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from .. import conf, sql
+from ..masking.redaction import Redactor
 from ..models import AttemptLog, Job, Step
 from ..sql.optional_tables import optional_table, savepoint_if_atomic, short_lock_waits
 from ..values import log_lines
-from ..values.redaction import Redactor
 from . import retention
 
 

@@ -22,7 +22,7 @@ from django.db import Error, IntegrityError, connections, transaction
 from django.db.models import F, Subquery
 
 from .. import compat, sql
-from ..clock import Ahead, Now
+from ..db.clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import Job, Message, State, Step
 from ..models.conditions import PerRow

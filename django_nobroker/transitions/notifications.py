@@ -24,7 +24,7 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, conf, sql
-from ..clock import monotonic
+from ..db.clock import monotonic
 
 logger = logging.getLogger("django_nobroker")
 

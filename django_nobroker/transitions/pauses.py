@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from django.db import connections
 
-from ..clock import Now
+from ..db.clock import Now
 from ..models import QueueControl
 from .gates.controls import end_of_pause, queue_changed
 from .notifications import announce

@@ -20,9 +20,10 @@ from django.db import IntegrityError, connections, transaction
 from django.db.models import Count, F, Q, Value
 
 from .. import conf, sql
-from ..clock import Ahead, Now
+from ..db.clock import Ahead, Now
 from ..exceptions import QueueError
 from ..models import GONE_AFTER, LARGEST, UNFINISHED, Job, PeriodicSetting, Schedule, State
+from ..sql.times import AGGREGATE_NOW, database_time
 from ..tasks.periodic import DEFAULTS, Columns, Wanted, load_tasks
 from ..values.arguments import CENTURY, checked_expires
 from ..values.chunks import chunked
@@ -30,7 +31,6 @@ from ..values.recurrence import Times, key_of, slot_of
 from .conflicts import retry_on_conflict
 from .enqueue import EnqueueOptions, enqueue_text, task_options
 from .operate import cancel
-from .times import AGGREGATE_NOW, database_time
 
 logger = logging.getLogger("django_nobroker")
 

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..exceptions import NobrokerError, QueueError
+from ..masking.credentials import NamingKeys, is_secret, plain_key
+from ..masking.masks import SECRET_KEYS
 from ..values import names
-from ..values.credentials import NamingKeys, is_secret, plain_key
 from ..values.keys import KEY_LENGTH, checked_key
-from ..values.masks import SECRET_KEYS
 from ..values.templates import PLACEHOLDER, Template
 from .gates.keys import Keys, fitted
 

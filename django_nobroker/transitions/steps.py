@@ -21,9 +21,9 @@ from django.db.models import Exists, FloatField, OuterRef, TextField
 from django.db.models.functions import Coalesce
 
 from .. import sql
-from ..clock import Ahead, Now, monotonic
+from ..db.clock import Ahead, Now, monotonic
 from ..models import Job, JobQuerySet, Step
-from . import reporting, settle
+from . import progress, settle
 from .gates import joining
 from .moves import skipping
 
@@ -64,7 +64,7 @@ def save(alias: str, job: Job, step: Step, lease: float) -> None:
     # Only a loop replaces the progress that the handler has reported.
     report = (step.rows_done / step.rows_total, step.name) if step.rows_total else None
     if report:
-        reporting.supersede(job, report)
+        progress.supersede(job, report)
     transition = RENEWAL
     row: tuple[Any, ...] = (job.id, job.lease_fence, lease)
     if step.is_progress:

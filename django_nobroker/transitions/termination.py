@@ -17,7 +17,7 @@ from django.db.models import BooleanField, Exists, OuterRef, QuerySet
 from django.db.models.expressions import RawSQL
 
 from .. import sql
-from ..clock import Now
+from ..db.clock import Now
 from ..exceptions import Terminated
 from ..models import FENCE_LIMIT, Attempt, Job, JobQuerySet, State, Ticket, WorkerProcess
 from ..values.failures import Failure

@@ -1,4 +1,4 @@
-"""Changes to many jobs, in rounds short enough for a web request.
+"""Changes to many jobs, in portions short enough for a web request.
 
 A witness gets each chunk of jobs as they were, in the transaction that changes them. A job that no
 longer matches when its chunk comes is left alone.
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from django.db import connections
 
 from .. import sql
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..models import Job, JobQuerySet, State
 from ..sql.refusals import explaining_references
 from . import operate
@@ -35,15 +35,15 @@ WITNESSED = (
     "unknown_since",
 )
 
-# Seconds within which a browser usually asks for the next round.
-NEXT_ROUND_WITHIN = 3.0
+# Seconds within which a browser usually asks for the next portion.
+NEXT_PORTION_WITHIN = 3.0
 
 Change = Callable[[JobQuerySet], Any]
 Witness = Callable[[Sequence[Job]], None]
 
 
-class Round(NamedTuple):
-    """A round: how many jobs it changed, the last id it reached, and whether it was the last."""
+class Portion(NamedTuple):
+    """A portion: how many jobs it changed, the last id it reached, and whether it was the last."""
 
     changed: int
     after: int
@@ -52,10 +52,10 @@ class Round(NamedTuple):
 
 def change_for(
     seconds: float, jobs: JobQuerySet, change: Change, witness: Witness, *, after: int = 0
-) -> Round:
+) -> Portion:
     """Change jobs in chunks, in the order of their ids from `after` on, until the time is up.
 
-    It changes at least one chunk, so that any series of rounds ends.
+    It changes at least one chunk, so that any series of portions ends.
     """
     until = monotonic() + seconds
     jobs, changed = jobs.for_write(), 0
@@ -64,32 +64,32 @@ def change_for(
             changed += change_chunk(jobs, list(chunk), change, witness)
         after = max(chunk)
         if monotonic() >= until:
-            return Round(changed, after, is_last)
-    return Round(changed, after, is_over=True)
+            return Portion(changed, after, is_last)
+    return Portion(changed, after, is_over=True)
 
 
 def cancel_for(
     seconds: float, jobs: JobQuerySet, change: Change, witness: Witness, *, after: int = 0
-) -> Round:
-    """Cancel jobs as `change_for` would, and withhold the blocked ones until the next round."""
+) -> Portion:
+    """Cancel jobs as `change_for` would, and withhold the blocked ones until the next portion."""
     left = jobs.for_write().filter(pk__gt=after)
     with Withholding(left.db) as withholding:
         if left[operate.CHUNK :].exists():
             withholding.add(left)
         step = change_for(seconds, jobs, change, witness, after=after)
-        withholding.linger = 0.0 if step.is_over else NEXT_ROUND_WITHIN
+        withholding.linger = 0.0 if step.is_over else NEXT_PORTION_WITHIN
     return step
 
 
 def requeue_for(
     seconds: float, jobs: JobQuerySet, change: Change, witness: Witness, *, after: int = 0
-) -> Round:
+) -> Portion:
     """Requeue jobs as `change_for` would, then those that came before what they wait for."""
     until = monotonic() + seconds
     step = change_for(seconds, jobs, change, witness, after=after)
     left = jobs.filter(state=State.CANCELLED, gated=True)
     while step.is_over and (more := change_for(math.inf, left, change, witness).changed):
-        step = Round(step.changed + more, step.after, is_over=monotonic() < until)
+        step = Portion(step.changed + more, step.after, is_over=monotonic() < until)
     return step
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .. import __version__
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..exceptions import QueueError
 
 FORMAT_VERSION = 1

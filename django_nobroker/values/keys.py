@@ -10,7 +10,7 @@ from django.db import models
 from django.utils.crypto import salted_hmac
 
 from ..exceptions import QueueError
-from . import credentials
+from ..masking import credentials
 
 KEY_LENGTH = 190
 UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")

@@ -20,10 +20,10 @@ from django.template import engines
 
 from .. import compat, conf
 from ..integrations import adapters
+from ..masking.redaction import Redactor
 from ..output import logs
 from ..tasks import SUPPORTED, loading_if_unknown
 from ..values.failures import Failure, first_line
-from ..values.redaction import Redactor
 from .runtime.process import is_main_thread
 
 if TYPE_CHECKING or SUPPORTED:

@@ -2,7 +2,7 @@
 
 from uuid import uuid4
 
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job
 
 EVIL = "<script>alert(1)</script>\"'&{{7*7}}"

@@ -286,7 +286,7 @@ class RequestInATransactionTests(AskingMixin, TransactionTestCase):
 
         def look(*args, **kwargs):
             seen.append(connection.in_atomic_block)
-            return timeboxed.Round(changed=0, after=jobs[0].pk, is_over=True)
+            return timeboxed.Portion(changed=0, after=jobs[0].pk, is_over=True)
 
         with (
             mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True),

@@ -11,7 +11,7 @@ from django.test import tag
 from django.utils.html import strip_tags
 
 from django_nobroker import Batch, Job, Limit, Queue, QueueError, transitions
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import BatchRecord, KeyControl, QueueControl, Ticket
 from django_nobroker.reports.jobs.states import STATUS_FILTERS
 from tests.gates.base import admit

@@ -10,7 +10,7 @@ from django.test import RequestFactory, TestCase, override_settings, tag
 from django.urls import get_urlconf, reverse, set_script_prefix
 
 from django_nobroker import Batch, Limit, Queue, views
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Job, QueueControl, Schedule, WorkerProcess
 from django_nobroker.reports.errors import causes
 from testproject.shop.models import Order

@@ -5,8 +5,8 @@ import json
 from django.contrib.admin.models import LogEntry
 
 from django_nobroker import Job, Queue, schedule
+from django_nobroker.masking.credentials import MASK
 from django_nobroker.models import Schedule
-from django_nobroker.values.credentials import MASK
 from tests.support.admin_pages import JOBS, PageTestCase
 from tests.task_samples import add
 

@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue
 from django_nobroker.admin.detail.timeline import ATTEMPTS
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Attempt, Job
 from tests.support.admin.jobs import SCRIPT, fail, page
 from tests.support.admin.users import staff

@@ -7,7 +7,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue
 from django_nobroker.admin.operations import Operation
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from tests.support.admin.actions import AskingMixin
 from tests.support.rows import alter
 

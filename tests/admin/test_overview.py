@@ -14,12 +14,12 @@ from django.utils.html import strip_tags
 
 from django_nobroker import Queue, transitions
 from django_nobroker.admin import DeadLetterAdmin, JobAdmin, QueueControlAdmin, WorkerAdmin
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import Attempt, Job, Minute, TaskTotal, WorkerProcess
 from django_nobroker.reports.health import backlogs
 from django_nobroker.reports.statistics import stats
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from tests.support.admin_pages import CAUSES, JOBS, RETRIES, PageTestCase
 from tests.support.failures import bury, wrapped
 from tests.support.reports import count_attempts, fail_jobs
@@ -59,7 +59,9 @@ class FindingTests(PageTestCase):
     def test_missing_migration_is_reported_without_reading_the_counters(self):
         fail_jobs("shop.pay")
         self.assertContains(self.client.get(URL), "Failing")
-        with mock.patch.object(formats, "version", side_effect=DatabaseNotReady("Run migrate.")):
+        with mock.patch.object(
+            table_version, "version", side_effect=DatabaseNotReady("Run migrate.")
+        ):
             page = self.client.get(URL)
         self.assertContains(page, "Run migrate.")
         self.assertNotContains(page, "Failing")

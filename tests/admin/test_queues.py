@@ -6,7 +6,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_nobroker import Limit, Queue, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Format, QueueControl, Schedule, WorkerProcess
 from tests.support.admin.queues import address, text
 from tests.support.admin.users import staff

@@ -11,7 +11,7 @@ from django.test import TestCase, tag
 from django.urls import reverse
 from django.utils.html import strip_tags
 
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic

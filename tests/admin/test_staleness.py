@@ -6,7 +6,7 @@ from html import unescape
 from django.contrib.admin.utils import quote
 
 from django_nobroker import Limit, Queue, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import BLOCKED_TIME, KeyControl, QueueControl
 from django_nobroker.reports.gates import Gate
 from django_nobroker.reports.task_controls import held_tasks

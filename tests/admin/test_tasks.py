@@ -13,7 +13,7 @@ from django_nobroker import Queue
 from django_nobroker.admin import JobAdmin
 from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import Job, TaskTotal
-from django_nobroker.reports.figures import instant
+from django_nobroker.reports.formatting import instant
 from tests.support.admin.queues import text
 from tests.support.admin.users import staff
 from tests.support.admin_pages import BAR_QUERIES

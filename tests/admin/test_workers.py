@@ -4,7 +4,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, WorkerProcess
 from tests.support.admin.queues import text
 from tests.support.admin.users import staff

@@ -9,12 +9,12 @@ from django.urls import reverse
 
 from django_nobroker import Job, Limit, policy, signals, transitions
 from django_nobroker.api import workers
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.exceptions import LeaseLost, RemoteError
 from django_nobroker.models import Ticket, Total, WorkerProcess
 from django_nobroker.reports import health
 from django_nobroker.reports.statistics import stats
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from django_nobroker.tasks.framework import task
 from django_nobroker.testing import JobAssertions
 from tests.support.rows import age, alter, bring_forward, expire, seen_expired
@@ -52,7 +52,7 @@ class HousekeepingTests(JobAssertions, WorkerTestCase):
         self.configure(ENVIRONMENT="production")
         jobs = self.queue.enqueue_many([1, 2])
         self.claim()
-        self.assertEqual(formats.owners("default"), ["production"])
+        self.assertEqual(table_version.owners("default"), ["production"])
         expire(jobs[0])
         before = all_rows()
         self.configure(ENVIRONMENT="staging")

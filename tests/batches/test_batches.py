@@ -12,7 +12,7 @@ from django.template import Context, Template
 from django.test import TestCase, override_settings
 
 from django_nobroker import Batch, BatchNotFound, Job, LeaseLost, Limit, QueueError, transitions
-from django_nobroker.clock import Shifted
+from django_nobroker.db.clock import Shifted
 from django_nobroker.models import BatchProgress, BatchRecord, Step
 from django_nobroker.transitions import termination
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper

@@ -9,7 +9,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from django_nobroker import transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, KeyControl, Minute, Schedule, WorkerProcess
 from django_nobroker.transitions import periodic
 from testproject.shop.models import Order

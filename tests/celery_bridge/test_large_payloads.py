@@ -7,9 +7,9 @@ from unittest import mock
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job, Queue, Reject, Retry
+from django_nobroker.masking.redaction import Redactor
 from django_nobroker.models import Attempt
 from django_nobroker.output.texts import LONG
-from django_nobroker.values.redaction import Redactor
 from tests.support.work import Quiet, work
 
 from .base import BridgeMixin

@@ -21,7 +21,7 @@ from django.test import override_settings
 from django.urls import reverse
 
 from django_nobroker import Job, Queue
-from django_nobroker.reports.figures import duration
+from django_nobroker.reports.formatting import duration
 from django_nobroker.reports.statistics import activity, periods, task_stats
 from django_nobroker.tasks import SUPPORTED
 from tests.support.admin.queues import text

@@ -14,7 +14,7 @@ from django.db import transaction
 from django.db.models import Q
 
 from django_nobroker import Job, Limit, Rate, send
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import BLOCKED_OFFSET, BLOCKED_TIME, Step
 from tests.steps.tables import Row, Tables
 from tests.support.elsewhere import Elsewhere

@@ -11,7 +11,7 @@ from collections import Counter
 from django.db import connection, transaction
 
 from django_nobroker import Job, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Step
 from tests.steps.tables import Row, Tables, counts, increment
 from tests.support.work import Quiet

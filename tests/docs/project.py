@@ -39,7 +39,7 @@ call_command("nobroker_work", "--burst")
 RECOVER = """
 from django.core.management import call_command
 from django_nobroker import Job
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 
 Job.objects.filter(state="leased").update(lease_expires_at=Ahead(-60))
 call_command("nobroker", "recover")

@@ -12,7 +12,7 @@ from django.test import TestCase
 from django.utils import timezone
 
 from django_nobroker import Job, Queue, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.management.base import Verb
 from django_nobroker.testing import run_due
 from tests.support.commands import nobroker

@@ -13,7 +13,7 @@ from django.core.management import CommandError
 from django.test import SimpleTestCase, TestCase, override_settings
 from django.urls import include, path
 
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import metrics
 from django_nobroker.reports.health import Kind, Level

@@ -4,7 +4,7 @@ from django.apps import apps
 from django.db.models import CheckConstraint
 from django.test import SimpleTestCase
 
-from django_nobroker.fields import UncheckedTimeField
+from django_nobroker.db.fields import UncheckedTimeField
 
 from .pages import cells, page
 

@@ -19,7 +19,7 @@ from django.test import TestCase, override_settings
 from django.utils import timezone
 
 from django_nobroker import Batch, Job, Queue, schedule
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports.health import readiness
 from django_nobroker.sql import sqlite

@@ -13,9 +13,9 @@ from django.views.debug import ExceptionReporter
 
 from django_nobroker import Job, Queue, Reject, Retry, policy
 from django_nobroker.events import log
+from django_nobroker.masking.redaction import Redactor
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.testing import run_due
-from django_nobroker.values.redaction import Redactor
 
 TAGS = ["runtime"]
 SECRET = "correct-horse-battery"

@@ -6,9 +6,9 @@ from datetime import timedelta
 from unittest import mock
 
 from django_nobroker import Job, Queue
-from django_nobroker.clock import Shifted
 from django_nobroker.consuming import leasing
 from django_nobroker.consuming.leasing import shared_gatekeeper
+from django_nobroker.db.clock import Shifted
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.models.tickets import LEGAL_TICKETS, NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper

@@ -7,7 +7,7 @@ from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, Limit, Rate, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.withholding import Withholding

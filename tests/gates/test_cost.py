@@ -6,7 +6,7 @@ from django.db import connection
 from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Limit, Queue, sql
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import WorkerGatekeeper

@@ -5,7 +5,7 @@ from unittest import mock
 from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, Rate, Unique, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.events.counters import waited
 from django_nobroker.models import QueueControl, Ticket, WorkerProcess
 from django_nobroker.transitions import settle

@@ -7,7 +7,7 @@ from django.db import transaction
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates import reservations
 from tests.support.rows import alter, bring_forward, expire

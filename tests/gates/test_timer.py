@@ -6,7 +6,7 @@ from unittest import mock
 from django.test import TestCase
 
 from django_nobroker import Limit
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates import timer
 from django_nobroker.transitions.gates.timer import LOOK_BACK, SEARCH_ALL_INTERVAL, WorkerTimer

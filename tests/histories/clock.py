@@ -16,7 +16,7 @@ from unittest import mock
 
 from django.db import connection
 
-from django_nobroker.clock import monotonic
+from django_nobroker.db.clock import monotonic
 
 EPOCH = datetime(2020, 1, 1, tzinfo=UTC).timestamp()
 STATEMENT_TIME = 0.001

@@ -8,7 +8,7 @@ from django.test import TransactionTestCase, tag
 from django.utils import timezone
 
 from django_nobroker import Job, Queue
-from django_nobroker.clock import monotonic
+from django_nobroker.db.clock import monotonic
 
 from .actions import Call
 from .base import HistoryTestCase

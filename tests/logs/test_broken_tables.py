@@ -8,7 +8,7 @@ from django.db import OperationalError, connection, connections
 from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, sql
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import AttemptLog, Schedule, WorkerProcess
 from django_nobroker.transitions import logs
 from django_nobroker.worker.maintenance import logs as saving

@@ -21,7 +21,9 @@ from tests.support.processes import environment, finish, spawn
 
 
 class HintTests(TestCase):
-    @mock.patch("django_nobroker.sql.formats.version", side_effect=DatabaseNotReady("Run migrate."))
+    @mock.patch(
+        "django_nobroker.sql.table_version.version", side_effect=DatabaseNotReady("Run migrate.")
+    )
     @mock.patch("django_nobroker.reports.statistics.stats.waiting", side_effect=ProgrammingError)
     def test_stats_without_tables_exits_with_4(self, *mocks):
         with self.assertRaisesMessage(CommandError, "migrate") as caught:

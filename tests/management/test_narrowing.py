@@ -5,7 +5,7 @@ from io import StringIO
 from django.test import tag
 
 from django_nobroker import Job, Queue
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from tests.support.commands import VerbCase, as_json, nobroker
 
 

@@ -8,7 +8,7 @@ from unittest import mock
 from django.test import tag
 
 from django_nobroker import Batch, Queue
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.management import base, verbs
 from django_nobroker.models import Format, Job
 from django_nobroker.transitions import operate

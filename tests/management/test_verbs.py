@@ -11,7 +11,7 @@ from django.core.management import CommandError
 from django.test import override_settings
 
 from django_nobroker import Batch, Queue, tasks, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.management.verbs import inspect
 from django_nobroker.models import Format, Job, QueueControl, Schedule, WorkerProcess
 from tests.support.commands import VerbCase, as_json, dead, nobroker

@@ -8,8 +8,8 @@ from django.core.management import call_command
 from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, SerializationError, policy, tasks, transitions
-from django_nobroker.clock import Now
 from django_nobroker.conf import QueueOptions
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Attempt, Job
 from tests.support.rows import HOUR, alter, expire, insert
 from tests.support.work import Quiet, fresh, states, work

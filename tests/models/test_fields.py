@@ -8,7 +8,7 @@ from django.db.models import Max, Q, Subquery
 from django.test import SimpleTestCase, TestCase, override_settings, tag
 
 from django_nobroker import Queue
-from django_nobroker.fields import UTCDateTimeField, seconds_between
+from django_nobroker.db.fields import UTCDateTimeField, seconds_between
 from django_nobroker.models import Job, WorkerProcess
 
 from ..support.rows import alter

@@ -4,7 +4,7 @@ from django.db import connection, models
 from django.db.migrations.writer import MigrationWriter
 from django.test import SimpleTestCase, TransactionTestCase, tag
 
-from django_nobroker.indexes import KeyConstraint, PartialIndex
+from django_nobroker.db.indexes import KeyConstraint, PartialIndex
 from django_nobroker.models import Job
 
 INDEX = PartialIndex(
@@ -24,16 +24,16 @@ class DeconstructionTests(SimpleTestCase):
     def test_index_survives_deconstruction(self):
         path, args, kwargs = INDEX.deconstruct()
         again = PartialIndex(*args, **kwargs)
-        self.assertEqual(path, "django_nobroker.indexes.PartialIndex")
+        self.assertEqual(path, "django_nobroker.db.indexes.PartialIndex")
         self.assertEqual(again.deconstruct(), INDEX.deconstruct())
         text, imports = MigrationWriter.serialize(INDEX)
         self.assertIn("instead=", text)
-        self.assertIn("import django_nobroker.indexes", imports)
+        self.assertIn("import django_nobroker.db.indexes", imports)
 
     def test_constraint_survives_deconstruction(self):
         constraint = KeyConstraint(fields=["queue", "job_id"], name="x")
         path, args, kwargs = constraint.deconstruct()
-        self.assertEqual(path, "django_nobroker.indexes.KeyConstraint")
+        self.assertEqual(path, "django_nobroker.db.indexes.KeyConstraint")
         self.assertEqual(KeyConstraint(*args, **kwargs), constraint)
 
 

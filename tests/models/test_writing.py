@@ -6,7 +6,7 @@ from django.db.models.signals import post_delete, pre_delete
 from django.test import TestCase
 
 from django_nobroker import Job, Queue, QueueError, log
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Attempt, AttemptLog, DeadLetter
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import operate

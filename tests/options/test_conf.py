@@ -7,7 +7,7 @@ from django.test import SimpleTestCase, override_settings
 
 from django_nobroker import BackoffPolicy, Queue, QueueError, conf
 from django_nobroker.checks import check_settings
-from django_nobroker.values.masks import SECRET_KEYS
+from django_nobroker.masking.masks import SECRET_KEYS
 
 
 class CurrentTests(SimpleTestCase):

@@ -7,12 +7,12 @@ from uuid import uuid4
 from django.test import SimpleTestCase, TestCase
 
 from django_nobroker import Job, Queue, Rate
+from django_nobroker.masking import masks
 from django_nobroker.models import Attempt, Ticket
 from django_nobroker.output.texts import JobTexts
 from django_nobroker.reports.gates import Gate
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due
-from django_nobroker.values import masks
 from tests.support.commands import nobroker
 from tests.support.work import Quiet, fresh
 

@@ -6,7 +6,7 @@ from unittest import mock
 from django.utils import timezone
 
 from django_nobroker import Batch, Job, Limit, Queue, Rate, Unique, send
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import AttemptLog, Ticket
 from django_nobroker.reports.gates import Gate
 from django_nobroker.reports.jobs.states import FILTERS

@@ -199,7 +199,7 @@ class HotStatements(Quiet):
     def test_one_held_job(self):
         [job] = held(1)
         with explained() as plans:
-            settle.progress(ALIAS, job, 0.5, "half")
+            settle.record_progress(ALIAS, job, 0.5, "half")
             settle.lock(ALIAS, job)
             settle.was_applied(ALIAS, settle.acked(job))
             settle.was_applied(ALIAS, settle.released(job))
@@ -216,7 +216,7 @@ class HotStatements(Quiet):
                     transitions.queues_with_expired(ALIAS, queues)
                 self.assert_by(plans, *looks)
                 with explained() as plans:
-                    transitions.sweep.pending(ALIAS, queues and tuple(queues))
+                    transitions.reaping.pending(ALIAS, queues and tuple(queues))
                 [access] = [one for one in plans[0].accesses if one.table == Job._meta.db_table]
                 self.assertIn(access.index, looks, plans)
                 with explained() as plans:

@@ -8,8 +8,9 @@ from django.apps import apps
 from django.contrib.auth.models import User
 from django.test import TransactionTestCase, override_settings, tag
 
-from django_nobroker import Batch, Limit, clock
+from django_nobroker import Batch, Limit
 from django_nobroker.consuming.leasing import shared_gatekeeper
+from django_nobroker.db import clock
 from django_nobroker.models import Ticket
 from django_nobroker.sql.preparing import HAS_CITUS
 from tests.gates.simulation import patch_clock

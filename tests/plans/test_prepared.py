@@ -13,7 +13,7 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Limit, Queue, Rate, sql
 from django_nobroker.consuming.leasing import controls_query, read_controls
-from django_nobroker.transitions import settle, sweep
+from django_nobroker.transitions import reaping, settle
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.timer import WorkerTimer
 from tests.support.preparing import as_worker, needs_preparing, prepared
@@ -123,7 +123,7 @@ def send_frequent_statements():
     places += [{"without": ["paused"]}, {"without": ["paused"], "since": mark, "until": mark}]
     for queues in (None, ("mail", "sync")):
         sql.dialect(connection).lanes(connection, queues)
-        sweep.pending(ALIAS, queues)
+        reaping.pending(ALIAS, queues)
         places += [{"seen": sql.Seen(queues, [], controls_query(ALIAS), read_controls(ALIAS).rows)}]
     for place, payloads, free in product(places, (True, False), (None, 1)):
         claim(lane, 10, payloads=payloads, free=free, **place)

@@ -4,7 +4,7 @@ from django.db import connection
 from django.test import TestCase, tag
 
 from django_nobroker import Queue, conf, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job
 from tests.plans.reading import explained
 from tests.support.statements import Fast

@@ -7,7 +7,7 @@ from django.db import connection
 from django.test import TransactionTestCase
 
 from django_nobroker import Limit, Queue
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Job, State, Ticket
 from django_nobroker.reports import gates
 from django_nobroker.transitions.gates.admission import run_round

@@ -6,9 +6,9 @@ from django.db import OperationalError
 from django.test import TestCase, override_settings
 
 from django_nobroker import LeaseLost, Queue, QueueError, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job
-from django_nobroker.transitions import sweep
+from django_nobroker.transitions import reaping
 from tests.support.rows import LATE_RETRIES
 
 from ..support.rows import alter, bring_forward, expire, seen_expired
@@ -156,7 +156,7 @@ class ReapingByHandTests(TestCase):
 
     def test_delayed_reap_is_skipped(self):
         seen_expired(self.job, seconds=31)
-        with mock.patch.object(sweep, "PATIENCE", -1):
+        with mock.patch.object(reaping, "PATIENCE", -1):
             self.assertEqual(self.job_after_lease().state, "leased")
         self.assertEqual(self.job_after_lease().state, "ready")
 

@@ -7,7 +7,7 @@ from django.core.management import call_command
 from django.test import TestCase
 
 from django_nobroker import Queue, QueueError, transitions
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import QueueControl
 from django_nobroker.testing import advance, run_due
 from tests.concurrency.stage import ProcessTestCase

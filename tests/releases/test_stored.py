@@ -10,7 +10,7 @@ from django.test import TransactionTestCase
 from django.urls import reverse
 
 from django_nobroker import Batch, Job, Queue, Reject, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import advance, enqueued, run_due

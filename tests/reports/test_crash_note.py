@@ -4,7 +4,7 @@ from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Job
 from tests.support.admin.users import staff
 from tests.support.commands import nobroker

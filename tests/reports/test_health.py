@@ -7,10 +7,10 @@ from django.db import OperationalError
 from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Format, Schedule, WorkerProcess
 from django_nobroker.reports import health, metrics
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from tests.support.rows import HOUR, alter
 
 
@@ -89,7 +89,7 @@ class HealthTests(TestCase):
 
     def test_unreachable_database_is_a_problem(self):
         away = OperationalError("connection refused\n")
-        with mock.patch.object(formats, "version", side_effect=away):
+        with mock.patch.object(table_version, "version", side_effect=away):
             found = self.check()
         self.assertEqual(found.format, None)
         self.assertEqual(

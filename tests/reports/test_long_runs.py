@@ -11,7 +11,7 @@ from django.core.management import call_command
 from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, policy
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.reports import health
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import HOUR, alter

@@ -9,7 +9,7 @@ from django.db import OperationalError
 from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, Reject, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.events import counters
 from django_nobroker.models import Job, Minute, Total, WorkerProcess
 from django_nobroker.reports import metrics

@@ -6,7 +6,7 @@ from django.db import connection
 from django.test import TestCase, override_settings
 
 from django_nobroker import Queue, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports.statistics import stats
 from django_nobroker.reports.statistics.stats import QueueWaitReason

@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 from django.test import TestCase
 
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, Schedule
 from django_nobroker.reports.schedules import LATE_AFTER, schedules
 from django_nobroker.transitions import periodic

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, Reject, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Schedule, TaskInterval
 from django_nobroker.reports import health
 from django_nobroker.testing import run_due

@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Batch, Limit, Queue, transitions
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.management.verbs.health import lines
 from django_nobroker.models import (
     Attempt,

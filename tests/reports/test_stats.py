@@ -7,7 +7,7 @@ from django.core.management import call_command
 from django.test import TestCase
 
 from django_nobroker import Queue, QueueStats, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import State
 from tests.support.rows import alter, insert
 

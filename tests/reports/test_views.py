@@ -8,7 +8,7 @@ from django.test import TestCase, override_settings, tag
 from django.urls import include, path
 
 from django_nobroker import Queue, views
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from tests.support.rows import alter
 
 TOKEN = "s3cret-of-the-monitor"
@@ -89,7 +89,7 @@ class AnswerTests(ViewCase):
     def test_only_the_liveness_probe_passes_without_the_database(self):
         away = OperationalError("away")
         with (
-            mock.patch("django_nobroker.sql.formats.version", side_effect=away),
+            mock.patch("django_nobroker.sql.table_version.version", side_effect=away),
             mock.patch.object(views, "text", side_effect=away),
         ):
             statuses = [self.get(page).status_code for page in PAGES]

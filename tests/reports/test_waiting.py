@@ -3,7 +3,7 @@
 from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Queue, tasks, transitions
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import GONE_AFTER, Job, WorkerProcess
 from django_nobroker.reports.jobs import reasons
 from django_nobroker.reports.jobs.reasons import Wait, WaitReason, obstacles

@@ -8,8 +8,8 @@ from django.db import Error, connection, transaction
 from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import sql
-from django_nobroker.blocking import call_on_threads
 from django_nobroker.sql import cancelling
+from django_nobroker.threaded_calls import call_on_threads
 from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.own.connection import Unreachable, WorkerConnection
 from tests.concurrency.proxy import Proxy

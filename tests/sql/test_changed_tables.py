@@ -14,7 +14,7 @@ from django.utils import translation
 from django_nobroker import Queue, conf, transitions
 from django_nobroker.conf import QueueOptions
 from django_nobroker.models import FORMAT_VERSION, Job
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from tests.support.rows import HOUR, alter, bring_forward, expire, insert, snapshot
 from tests.support.work import Quiet, states, work
 
@@ -53,7 +53,7 @@ class ThereAndBackTests(Quiet, TransactionTestCase):
             call_command("migrate", "nobroker", "zero", verbosity=0)
         finally:
             call_command("migrate", "nobroker", verbosity=0)
-        self.assertEqual(formats.version("default"), FORMAT_VERSION)
+        self.assertEqual(table_version.version("default"), FORMAT_VERSION)
         jobs = [queue.enqueue(1), *queue.enqueue_many([2, 3]), queue.enqueue(4, job_id="key")]
         ids = [job.id for job in jobs]
         self.assertEqual(sorted(set(ids)), ids)

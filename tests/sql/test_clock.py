@@ -6,7 +6,7 @@ from django.db.models import F, Q
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue
-from django_nobroker.clock import Ahead, BroughtForward, Now, Shifted, TimeOr
+from django_nobroker.db.clock import Ahead, BroughtForward, Now, Shifted, TimeOr
 from tests.support.rows import alter
 from tests.support.work import fresh
 

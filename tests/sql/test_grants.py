@@ -6,7 +6,7 @@ from django.db import connection
 from django.test import TransactionTestCase
 
 from django_nobroker.exceptions import DatabaseNotReady
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from tests.support.roles import Role
 from tests.support.statements import execute
 
@@ -24,4 +24,4 @@ class GrantTests(TransactionTestCase):
             mock.patch.dict(connection.settings_dict, role.settings),
             self.assertRaisesRegex(DatabaseNotReady, r"nobroker_log: .*migrate.* grant this user"),
         ):
-            formats.version("default")
+            table_version.version("default")

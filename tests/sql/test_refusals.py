@@ -9,7 +9,7 @@ from django.test.utils import isolate_apps
 from django.urls import reverse
 
 from django_nobroker import Job, Queue, QueueError, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.sql import checks, mysql, refusals
 from django_nobroker.testing import run_due
 

@@ -12,7 +12,7 @@ from django.db.migrations.state import ProjectState
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job, Queue, sql
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Attempt, Step
 from django_nobroker.sql import mysql, reclaiming, reindexing, shared
 from django_nobroker.sql.migrating import RepeatableMigration

@@ -11,8 +11,8 @@ from django.test import TestCase, override_settings
 from django.utils import timezone
 
 from django_nobroker import BackoffPolicy, Queue, transitions
-from django_nobroker.clock import Ahead
 from django_nobroker.conf import QueueOptions
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job
 
 # The zones that another program's session, or the server, may be in.

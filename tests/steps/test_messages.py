@@ -30,7 +30,7 @@ from django_nobroker import (
     send,
     transitions,
 )
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.exceptions import MessageTimeout, StepError
 from django_nobroker.models import Message, Step
 from django_nobroker.tasks.framework import task

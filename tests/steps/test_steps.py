@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_nobroker import Job, Limit, Queue, Reject, transitions
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.exceptions import Interrupted, QueueError
 from django_nobroker.models import Step
 from django_nobroker.tasks.framework import task, task_finished

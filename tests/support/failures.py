@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Attempt, Job
 from django_nobroker.values.failures import Failure
 

@@ -7,7 +7,7 @@ from django.db.models.sql.compiler import SQLCompiler
 from django.test import override_settings
 
 from django_nobroker import Limit, Queue, Rate, Retry, transitions
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.integrations import adapters
 from django_nobroker.models import (

@@ -56,7 +56,7 @@ def second_database(folder):
         TASKS={"default": {**BACKEND, "OPTIONS": {"DATABASE": "jobs"}}},
         NOBROKER={"PERIODIC": {"add": entry}},
     )
-    from django_nobroker.clock import Ahead
+    from django_nobroker.db.clock import Ahead
     from django_nobroker.models import Job, Schedule
     from django_nobroker.reports.health import check_all
 

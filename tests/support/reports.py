@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.events import task_counters
 from django_nobroker.models import BLOCKED_TIME, Attempt, Job, Minute
 from django_nobroker.reports import metrics

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from django.db import connection
 
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import Job
 
 HOUR = 3600

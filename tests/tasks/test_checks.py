@@ -11,7 +11,7 @@ from django.test import SimpleTestCase, TransactionTestCase, tag
 from django.test.utils import extend_sys_path
 
 from django_nobroker import Job, Limit, Queue
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.tasks import FRAMEWORK
 from tests.support.processes import finish, spawn
 from tests.support.rows import alter, seen_expired

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.django import TestCase as HypothesisTestCase
 
 from django_nobroker import Queue
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import Format, Job, PeriodicSetting, Schedule
 from django_nobroker.tasks import SUPPORTED, find
 from django_nobroker.tasks.periodic import wanted

@@ -5,7 +5,7 @@ from unittest import skipUnless
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, task
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due

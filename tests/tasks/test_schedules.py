@@ -11,7 +11,7 @@ from django.test import TestCase, TransactionTestCase, override_settings, skipUn
 from django.utils import timezone
 
 from django_nobroker import Limit, QueueError, aschedule, aunschedule, schedule, unschedule
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, Schedule
 from django_nobroker.reports.presence import Presence
 from django_nobroker.reports.schedules import late_and_skipping

@@ -5,7 +5,7 @@ from unittest import mock
 from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, QueueError, Snooze, Unique, Worker, transitions
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.testing import run_due
 from tests.support.work import Quiet, states

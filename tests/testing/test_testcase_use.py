@@ -9,7 +9,7 @@ from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django_nobroker import Queue, Worker
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import FORMAT_VERSION, Format
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from tests.support.rows import bring_forward
 from tests.support.work import Quiet, fresh, run, states
 
@@ -162,7 +162,7 @@ class AfterFlushTests(Uses, TransactionTestCase):
 
     def test_the_worker_takes_a_missing_version_as_current(self):
         Format.objects.all().delete()
-        self.assertEqual(formats.version("default"), FORMAT_VERSION)
+        self.assertEqual(table_version.version("default"), FORMAT_VERSION)
 
 
 @override_settings(

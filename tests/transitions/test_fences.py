@@ -11,7 +11,7 @@ from django.test import TransactionTestCase
 
 from django_nobroker import LeaseLost, Queue, transitions
 from django_nobroker.models import Attempt, Job
-from django_nobroker.transitions import reporting, settle, steps
+from django_nobroker.transitions import progress, settle, steps
 from django_nobroker.values.failures import Failure
 from tests.support.dialects import needs_own_sql
 from tests.support.elsewhere import Elsewhere, elsewhere
@@ -81,7 +81,7 @@ def ack_and_release(jobs, skip_locked=False):
 
 def report_and_ack(jobs, skip_locked=False):
     for job in jobs:
-        job.deferred_progress = reporting.Deferred(lambda: True)
+        job.deferred_progress = progress.Deferred(lambda: True)
         job.deferred_progress.leave((1.0, "saved with the outcome"))
     return ack(jobs, skip_locked)
 

@@ -3,7 +3,7 @@
 from django.test import TestCase, override_settings
 
 from django_nobroker import Job, Queue, Reject, conf, policy, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.testing import run_due
 from tests.support.work import Quiet
 

@@ -8,7 +8,7 @@ from django.db import OperationalError, connection, transaction
 from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, QueueError, sql, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.exceptions import LeaseInTransaction
 from django_nobroker.models import Job
 from django_nobroker.policies import Policy

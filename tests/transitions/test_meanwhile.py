@@ -10,7 +10,7 @@ from django.db import OperationalError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Job, Limit, Queue, QueueError, sql, transitions
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import Attempt, KeyControl, Step, Ticket
 from django_nobroker.transitions import expiry, settle, transfers
 from django_nobroker.transitions.conflicts import retry_on_conflict

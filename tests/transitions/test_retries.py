@@ -8,8 +8,8 @@ from django.db import transaction
 from django.test import TestCase, tag
 
 from django_nobroker import BackoffPolicy, Queue, transitions
-from django_nobroker.clock import Now
 from django_nobroker.conf import QueueOptions
+from django_nobroker.db.clock import Now
 from django_nobroker.models import (
     COUNT_LIMIT,
     FENCE_LIMIT,

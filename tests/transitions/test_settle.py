@@ -9,7 +9,7 @@ from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, send, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job, Step, Ticket
 from django_nobroker.transitions import settle

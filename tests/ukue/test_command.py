@@ -17,7 +17,7 @@ from django.test import TestCase, tag
 from django_nobroker import Job, Limit, Queue, transitions
 from django_nobroker.models import Format
 from django_nobroker.signals import job_enqueued
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from django_nobroker.ukue.file import NEVER, UkueFile, open_file
 from django_nobroker.ukue.importing import Import
 from tests.concurrency.stage import ProcessTestCase
@@ -287,7 +287,7 @@ class RefusalTests(FileMixin, TestCase):
 
     def test_other_environment_is_refused(self):
         with self.settings(NOBROKER={"ENVIRONMENT": "production"}):
-            formats.claim("default")
+            table_version.claim("default")
         with self.settings(NOBROKER={"ENVIRONMENT": "staging"}):
             self.assert_refused("production")
 

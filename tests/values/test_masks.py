@@ -6,13 +6,7 @@ from django.core import signing
 from django.test import SimpleTestCase
 
 from django_nobroker import SerializationError
-from django_nobroker.values.masks import (
-    MASK,
-    SECRET_KEYS,
-    marked,
-    mask,
-    unmask,
-)
+from django_nobroker.masking.masks import MASK, SECRET_KEYS, marked, mask, unmask
 
 PAYLOAD = {
     "to": "ann",

@@ -7,9 +7,9 @@ from urllib.parse import quote_plus
 from django.test import SimpleTestCase, override_settings
 from django.utils.functional import SimpleLazyObject
 
+from django_nobroker.masking.masks import MASK, SECRET_KEYS, mask, unmask
+from django_nobroker.masking.redaction import Redactor
 from django_nobroker.values.failures import clean
-from django_nobroker.values.masks import MASK, SECRET_KEYS, mask, unmask
-from django_nobroker.values.redaction import Redactor
 
 
 def hidden(text, payload=None, **options):

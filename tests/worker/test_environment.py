@@ -8,9 +8,9 @@ from django.db import connections
 from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Format, Job, Minute, Schedule, WorkerProcess
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from tests.support.rows import HOUR, SELDOM, expire, seen_expired
 from tests.support.work import DEADLINE, Quiet, states, work
 from tests.support.workbench import Bench
@@ -59,7 +59,7 @@ class CopyTests(Quiet, TestCase):
 
     @override_settings(NOBROKER=STAGING)
     def test_worker_notices_a_database_restored_from_another_environment(self):
-        formats.adopt("default")
+        table_version.adopt("default")
         bench = Bench()
         bench.maintenance.tick()
         self.assertEqual(WorkerProcess.objects.get().queues, "*")
@@ -70,7 +70,7 @@ class CopyTests(Quiet, TestCase):
             (["env:production", "env:staging"], 0),
             (["env:staging"], 1),
         ):
-            formats.owner_rows("default").delete()
+            table_version.owner_rows("default").delete()
             Format.objects.bulk_create(Format(key=key) for key in keys)
             Queue().enqueue(1)
             bench.context.paused.read_at -= HOUR
@@ -86,14 +86,14 @@ class CopyTests(Quiet, TestCase):
 class FirstStartTests(Quiet, TransactionTestCase):
     def test_only_one_of_several_starting_workers_adopts_the_database(self):
         """All have seen that there is no owner before the first of them writes one."""
-        write, together = formats.write, threading.Barrier(4, timeout=DEADLINE)
+        write, together = table_version.write, threading.Barrier(4, timeout=DEADLINE)
 
         def write_together(alias):
             write(alias)
             together.wait()
 
         def claim():
-            formats.claim("default")
+            table_version.claim("default")
             connections.close_all()
 
         def own():
@@ -101,11 +101,11 @@ class FirstStartTests(Quiet, TransactionTestCase):
 
         starts = [threading.Thread(target=claim, name=f"place-{number}") for number in range(4)]
         with (
-            mock.patch.object(formats, "own", own),
-            mock.patch.object(formats, "write", write_together),
+            mock.patch.object(table_version, "own", own),
+            mock.patch.object(table_version, "write", write_together),
         ):
             for start in starts:
                 start.start()
             for start in starts:
                 start.join(DEADLINE)
-        self.assertEqual(len(formats.owners("default")), 1)
+        self.assertEqual(len(table_version.owners("default")), 1)

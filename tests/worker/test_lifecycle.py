@@ -10,7 +10,7 @@ from django.db import connections, transaction
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, Worker
-from django_nobroker.clock import monotonic
+from django_nobroker.db.clock import monotonic
 from django_nobroker.signals import job_done, worker_started, worker_stopped
 from django_nobroker.worker.claiming import stop_conditions
 from django_nobroker.worker.runtime import process

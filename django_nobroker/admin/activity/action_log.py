@@ -20,7 +20,7 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
 from ...models import BatchRecord, Job, KeyControl, QueueControl, Schedule
-from ...reports.figures import number
+from ...reports.formatting import number
 from ...reports.gates import Gate
 from ...tasks.databases import job_databases
 from ...values.keys import whole_number_in

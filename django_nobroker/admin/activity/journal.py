@@ -16,9 +16,9 @@ from django.http import HttpRequest
 from django.utils import timezone
 
 from ... import conf, sql
+from ...masking.redaction import Redactor, hide_generated
 from ...models.job import SEARCHED_FOR_KEY, Job, JobQuerySet
 from ...output.texts import SECRET_COLUMNS
-from ...values.redaction import Redactor, hide_generated
 from .. import databases
 
 CHUNK = 500

@@ -18,11 +18,11 @@ from django.db.models import F, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...models import SETTLED, Job
 from ...models.membership import Among
 from ...reports.errors import causes
-from ...reports.figures import number
+from ...reports.formatting import number
 from ...reports.jobs.states import FAILING, Status
 from ...reports.search import text_search
 from ...reports.search.word_search import WordSearch

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 
 from ...models import Job
 from ...output.texts import printable
-from ...reports.figures import Moment
+from ...reports.formatting import Moment
 from ...reports.jobs import blocking
 from ...reports.jobs.states import Status
 from ...reports.jobs.summaries import summarized

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from ...models import SETTLED, DeadLetter
-from ...reports.figures import number
+from ...reports.formatting import number
 from ...reports.jobs.states import AWAITING, FAILING, STATUS_FILTERS, Status
 from ...reports.search.selection import is_empty_range
 from ...reports.search.word_search import MOST_CHARACTERS, MOST_WORDS

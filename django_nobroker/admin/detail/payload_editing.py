@@ -23,14 +23,15 @@ from django.utils.translation import gettext as _
 from ... import conf, tasks, transitions
 from ...exceptions import QueueError, SerializationError
 from ...integrations import adapters
+from ...masking import masks
 from ...models import Job
 from ...output.texts import JobTexts, pretty_json
 from ...policies import checked_limit
 from ...reports.access import may
-from ...reports.figures import duration
+from ...reports.formatting import duration
 from ...reports.jobs import steps
 from ...tasks import calls
-from ...values import masks, metadata, payloads
+from ...values import metadata, payloads
 from ..activity import journal
 from ..base import REPEATS_SECRET, sees_secrets
 from .base import BaseJobPage

@@ -18,10 +18,10 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from ...fields import RawTextField
+from ...db.fields import RawTextField
 from ...models import Attempt, Job, State
 from ...output.texts import JobTexts, printable
-from ...reports.figures import Moment, duration, moment
+from ...reports.formatting import Moment, duration, moment
 from ...reports.jobs.logs import Log
 from ...reports.jobs.states import Status, status_of
 from ...transitions import termination

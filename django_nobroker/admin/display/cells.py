@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 
 from ... import conf
 from ...models import Job
-from ...reports.figures import Moment
+from ...reports.formatting import Moment
 from ...reports.jobs.states import Status
 from ...reports.jobs.summaries import crash_note
 from ...values.recurrence import slot_of

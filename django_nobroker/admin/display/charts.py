@@ -18,7 +18,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from ...reports import figures
+from ...reports import formatting
 
 SPARK_HEIGHT = 20
 SPARK_STEP = 4
@@ -94,7 +94,7 @@ def bars(title: str, axis: TimeAxis, series: Sequence[Series], urls: Sequence[st
     paths = [_bars(base, values, HEIGHT / top, HEIGHT, STEP) for base, values in stacked]
     # Half of an odd count would be a fraction of a job.
     parts = int(top) if top in (1, 5) else 2
-    return _chart(title, axis, series, paths, top, figures.number, urls, parts)
+    return _chart(title, axis, series, paths, top, formatting.number, urls, parts)
 
 
 def steps(title: str, axis: TimeAxis, series: Sequence[Series], urls: Sequence[str] = ()) -> Chart:
@@ -105,13 +105,15 @@ def steps(title: str, axis: TimeAxis, series: Sequence[Series], urls: Sequence[s
     known = [sorted(filter(None, one.values)) or [0.0] for one in series]
     highest = max(LEAST_SECONDS, *map(_highest_drawn, known))
     # From 50 seconds, round up to whole minutes, and from 50 minutes to whole hours.
-    unit = max(one for one in (1, figures.MINUTE, figures.HOUR) if one <= max(1, highest * 1.2))
+    unit = max(
+        one for one in (1, formatting.MINUTE, formatting.HOUR) if one <= max(1, highest * 1.2)
+    )
     top = unit * _round_up(highest / unit)
     paths = [" ".join(_line(one.values, HEIGHT / top)) for one in series]
-    chart = _chart(title, axis, series, paths, top, figures.duration, urls)
+    chart = _chart(title, axis, series, paths, top, formatting.duration, urls)
     if (peak := max(values[-1] for values in known)) <= top * (1 + 1e-9):
         return chart
-    return replace(chart, note=_("A peak of %s is cut off.") % figures.duration(peak))
+    return replace(chart, note=_("A peak of %s is cut off.") % formatting.duration(peak))
 
 
 def _highest_drawn(values: Sequence[float]) -> float:

@@ -18,7 +18,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from ...models import Ticket
-from ...reports import batches, figures
+from ...reports import batches, formatting
 from ...reports.jobs.graph import UP, BatchNode, Graph, JobNode, Node, Rest
 from ..base import BaseAdmin
 from . import cells
@@ -132,8 +132,8 @@ def _box(pages: BaseAdmin, node: Node) -> Box:
         return _job_box(pages, node)
     if isinstance(node, BatchNode):
         batch = node.summary
-        done = {"done": figures.number(batch.progress.done)}
-        done["total"] = figures.number(batch.progress.total)
+        done = {"done": formatting.number(batch.progress.done)}
+        done["total"] = formatting.number(batch.progress.total)
         detail = _("Batch: %(done)s of %(total)s done") % done
         url = batch_url(pages, batch.id)
         return Box(batch.id, batch.title, url, detail, bar(batch.counts), "batch")
@@ -164,7 +164,7 @@ def _rest_box(pages: BaseAdmin, node: Rest) -> Box:
     else:
         key, name = owner.summary.id, "batch" if node.direction == UP else "after"
     url = f"{pages.address('changelist', model='job')}?{urlencode({name: key})}"
-    title = _("%s more") % figures.number(node.count, or_more=node.is_cut)
+    title = _("%s more") % formatting.number(node.count, or_more=node.is_cut)
     return Box(f"{name}-{key}", title, url, _("Not shown here"), look="rest")
 
 

@@ -11,7 +11,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from ...models import QueueControl
-from ...reports import figures
+from ...reports import formatting
 from ...reports.jobs.states import DELAYED, DUE, Status
 from ...reports.statistics.activity import Activity
 from ...reports.statistics.stats import QueueOverview, QueueWaitReason
@@ -60,7 +60,7 @@ class QueueRow:
     def sparkline(self) -> SafeString:
         """The jobs done in the last hour."""
         done = [sum(self._hour[at : at + SPARK]) for at in range(0, len(self._hour), SPARK)]
-        label = _("Done in the last hour: %(count)s") % {"count": figures.number(sum(done))}
+        label = _("Done in the last hour: %(count)s") % {"count": formatting.number(sum(done))}
         return charts.sparkline(done, label)
 
 
@@ -68,37 +68,37 @@ def _at_present(queue: QueueOverview) -> list[Figure]:
     waiting = queue.waiting
     jobs, letters = "admin:nobroker_job_changelist", "admin:nobroker_deadletter_changelist"
     named = {"queue": queue.queue}
-    ready = figures.number(waiting.due, or_more=waiting.has_more)
-    delayed = figures.number(waiting.delayed, or_more=waiting.has_more)
-    blocked = figures.number(waiting.blocked, or_more=waiting.has_more_blocked)
-    leased, dead = figures.number(queue.leased), figures.number(queue.dead)
+    ready = formatting.number(waiting.due, or_more=waiting.has_more)
+    delayed = formatting.number(waiting.delayed, or_more=waiting.has_more)
+    blocked = formatting.number(waiting.blocked, or_more=waiting.has_more_blocked)
+    leased, dead = formatting.number(queue.leased), formatting.number(queue.dead)
     return [
         Figure(_("Due"), ready, jobs, urlencode({**named, "state": DUE})),
         Figure(_("Scheduled or retrying"), delayed, jobs, urlencode({**named, "state": DELAYED})),
         Figure(_("Blocked"), blocked, jobs, urlencode({**named, "state": Status.BLOCKED.value})),
         Figure(_("Running"), leased, jobs, urlencode({**named, "state": Status.RUNNING.value})),
         Figure(_("Dead"), dead, letters, urlencode(named), is_bad=queue.dead > 0),
-        Figure(_("Longest wait"), figures.duration(waiting.seconds)),
+        Figure(_("Longest wait"), formatting.duration(waiting.seconds)),
     ]
 
 
 def _lately(queue: QueueOverview) -> list[Figure]:
     return [
-        Figure(_("Done/min"), figures.rate(queue.a_minute("done"))),
-        Figure(_("Failed/min"), figures.rate(queue.a_minute("failed"))),
-        Figure(_("Average wait"), figures.duration(queue.recent.mean_wait)),
-        Figure(_("Average run time"), figures.duration(queue.recent.mean_run)),
+        Figure(_("Done/min"), formatting.rate(queue.a_minute("done"))),
+        Figure(_("Failed/min"), formatting.rate(queue.a_minute("failed"))),
+        Figure(_("Average wait"), formatting.duration(queue.recent.mean_wait)),
+        Figure(_("Average run time"), formatting.duration(queue.recent.mean_run)),
     ]
 
 
 def _paused(control: QueueControl) -> str:
     """Return by whom, since when and until when a queue is paused."""
-    params = {"user": control.paused_by, "since": figures.instant(control.paused_at)}
+    params = {"user": control.paused_by, "since": formatting.instant(control.paused_at)}
     text = _("Paused since %(since)s.") % params
     if control.paused_by:
         text = _("Paused by %(user)s since %(since)s.") % params
     if control.paused_until:
-        text += " " + _("It resumes at %s.") % figures.instant(control.paused_until)
+        text += " " + _("It resumes at %s.") % formatting.instant(control.paused_until)
     return text
 
 
@@ -112,7 +112,7 @@ def failure_series(steps: Sequence[Any]) -> list[Series]:
 
 def charted(name: str, steps: Sequence[Activity]) -> Period:
     """Return the charts of a period, and their data as a table, newest first."""
-    labels = [figures.clock(step.begins) for step in steps]
+    labels = [formatting.clock(step.begins) for step in steps]
     axis = charts.TimeAxis([step.begins for step in steps], labels)
     done = Series(_("done"), "done", [step.done for step in steps])
     wait = Series(_("wait time"), "run", [step.mean_wait for step in steps])
@@ -128,8 +128,8 @@ def charted(name: str, steps: Sequence[Activity]) -> Period:
         [
             [
                 label,
-                *map(figures.number, (step.done, step.failed, step.dead)),
-                *map(figures.duration, (step.mean_wait, step.mean_run)),
+                *map(formatting.number, (step.done, step.failed, step.dead)),
+                *map(formatting.duration, (step.mean_wait, step.mean_run)),
             ]
             for label, step in reversed([*zip(labels, steps, strict=True)])
         ],

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django.utils.formats import date_format
 from django.utils.translation import gettext as _
 
-from ...reports.figures import duration, number
+from ...reports.formatting import duration, number
 from ...values.task_counts import TaskCounts
 from . import cells, charts
 from .charts import Series

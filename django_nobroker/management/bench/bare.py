@@ -12,7 +12,7 @@ from typing import Any
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ...clock import Ahead, Now
+from ...db.clock import Ahead, Now
 from ...models import Job
 from ...sql.assignments import compile_expression
 

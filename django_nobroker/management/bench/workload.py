@@ -10,7 +10,7 @@ from typing import Any
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from ...clock import Ahead, Now
+from ...db.clock import Ahead, Now
 from ...models import Job
 from ...policies import policy
 from ...sql.assignments import compile_expression

@@ -11,7 +11,7 @@ from django_nobroker import conf, transitions
 from django_nobroker.management.base import Verb, counted
 from django_nobroker.management.selecting import add_yes
 from django_nobroker.models import UNFINISHED, Job, Schedule
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from django_nobroker.tasks.periodic import wanted
 
 
@@ -33,10 +33,10 @@ class Command(Verb):
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        environment, before = conf.current().environment, formats.owners(alias)
+        environment, before = conf.current().environment, table_version.owners(alias)
         owner = environment or "no environment"
         facts = {"environment": environment, "before": before}
-        if before == formats.own():
+        if before == table_version.own():
             text = f"The database {alias!r} already belongs to {owner}. Nothing was changed."
             self.say(text, **facts, cancelled=0)
             return
@@ -55,7 +55,7 @@ class Command(Verb):
             cancelled = self.change(jobs, cancel, total, "cancelled", "job")
             self._stop_schedules(alias)
             text = f"{counted(cancelled)} cancelled. {text}"
-        formats.adopt(alias)
+        table_version.adopt(alias)
         self.say(text, **facts, cancelled=cancelled)
 
     def _stop_schedules(self, alias: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_nobroker.management.base import NOT_DONE, Verb, cell, plain
-from django_nobroker.reports import figures, health
+from django_nobroker.reports import formatting, health
 from django_nobroker.reports.health.sentences import job_names
 from django_nobroker.tasks.databases import job_databases
 
@@ -74,7 +74,7 @@ def lines(known: dict[str, Any]) -> Iterator[str]:
         yield f"Environment: {known['environment']}"
     yield from map(worker_line, known["workers"])
     if oldest := known["oldest_due"]:
-        yield f"Longest wait: {figures.duration(oldest['seconds'])} in queue {oldest['queue']}"
+        yield f"Longest wait: {formatting.duration(oldest['seconds'])} in queue {oldest['queue']}"
     for name, label in LABELS.items():
         if known[name]:
             yield f"{label}: {cell(known[name])}"
@@ -91,5 +91,5 @@ def worker_line(worker: dict[str, Any]) -> str:
     return (
         f"Worker: {worker['identity']}{name} is {state} (queues: {worker['queues'] or 'none'}), "
         f"{worker['running']} of {worker['concurrency']} slots in use, "
-        f"last heartbeat {figures.duration(worker['heartbeat_seconds'])} ago"
+        f"last heartbeat {formatting.duration(worker['heartbeat_seconds'])} ago"
     )

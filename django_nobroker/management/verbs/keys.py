@@ -10,7 +10,7 @@ from django_nobroker import transitions
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import Verb
 from django_nobroker.management.controlling import user
-from django_nobroker.reports import figures, gates
+from django_nobroker.reports import formatting, gates
 from django_nobroker.values.failures import in_a_line
 
 HEADER = ("key", "capacity", "holders", "waiters", "longest wait", "notes")
@@ -52,7 +52,7 @@ class Command(Verb):
             raise QueueError("--for requires --pause.")
         if options["pause"] is not None:
             paused = masked(transitions.pause_key(alias, options["pause"], seconds, by=user()))
-            length = "" if seconds is None else f" for {figures.duration(seconds)}"
+            length = "" if seconds is None else f" for {formatting.duration(seconds)}"
             self.say(f"Paused {named(paused)}{length}.", paused=paused)
         elif options["resume"] is not None:
             resumed = masked(transitions.resume_key(alias, options["resume"]))
@@ -114,5 +114,5 @@ def display(row: dict[str, Any]) -> dict[str, Any]:
     wait = row["longest_wait"]
     return {
         "capacity": gates.capacity_text(row["capacity"], row["per"]),
-        "longest_wait": None if wait is None else figures.duration(wait),
+        "longest_wait": None if wait is None else formatting.duration(wait),
     }

@@ -9,7 +9,7 @@ from django_nobroker import transitions
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.controlling import ControlVerb, mistaken_tasks, user
 from django_nobroker.management.selecting import warn_of_unknown
-from django_nobroker.reports import figures
+from django_nobroker.reports import formatting
 
 
 class Command(ControlVerb):
@@ -50,9 +50,9 @@ class Command(ControlVerb):
         told = [f"Paused {', '.join(labels)}{_length(seconds)}."] if paused else []
         told += [f"Already paused: {', '.join(before)}."] if before else []
         if before and seconds is not None:
-            told.append(f"The pause now ends in {figures.duration(seconds)}.")
+            told.append(f"The pause now ends in {formatting.duration(seconds)}.")
         self.say(" ".join(told), paused=paused, paused_before=before)
 
 
 def _length(seconds: float | None) -> str:
-    return "" if seconds is None else f" for {figures.duration(seconds)}"
+    return "" if seconds is None else f" for {formatting.duration(seconds)}"

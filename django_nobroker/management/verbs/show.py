@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Any
 
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.management.base import Verb, cell, counted, plain
 from django_nobroker.models import Job
 from django_nobroker.output.texts import JobTexts

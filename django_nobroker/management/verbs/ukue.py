@@ -16,7 +16,7 @@ from django_nobroker import conf
 from django_nobroker.exceptions import QueueError
 from django_nobroker.management.base import NOT_DONE, Verb, counted
 from django_nobroker.management.progress import interruptions_late
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from django_nobroker.ukue.exporting import Export
 from django_nobroker.ukue.file import is_busy, open_file
 from django_nobroker.ukue.importing import Import
@@ -91,7 +91,7 @@ class Command(Verb):
 
     def _run_pass(self, path: Path, alias: str) -> int:
         """Run one pass; return the number of jobs that stay because they are running."""
-        if refusal := formats.guard(alias):
+        if refusal := table_version.guard(alias):
             raise QueueError(refusal)
         direction = self.options["direction"]
         # Reopened for each pass: jobs written to a file that was moved or deleted would be lost.

@@ -13,7 +13,7 @@ from django.db.models import Max
 from django.db.models.functions import Left
 from django.utils.functional import cached_property
 
-from ...fields import RawTextField
+from ...db.fields import RawTextField
 from ...models import Attempt
 from ...models.membership import Among
 from ...output.texts import JobTexts

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from django.db.models import Q
 
 from ... import sql
-from ...clock import Ahead, Now
 from ...conf import current
+from ...db.clock import Ahead, Now
 from ...models import Job
 from ...sql.counting import sample_lanes
 from ..statistics.stats import RECENT_MINUTES, QueueOverview

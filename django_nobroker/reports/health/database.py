@@ -10,7 +10,7 @@ from django.db import connections
 from ... import conf
 from ...integrations import adapters
 from ...models import Schedule, WorkerProcess
-from ...sql import formats
+from ...sql import table_version
 from ..statistics import stats
 from .facts import Facts
 from .findings import Finding, Kind
@@ -59,5 +59,5 @@ def integrations(facts: Facts) -> Iterator[Finding]:
 def environment(facts: Facts) -> Iterator[Finding]:
     """Detect a database that belongs to another ENVIRONMENT."""
     has_owner = conf.current().environment and facts.owners
-    if has_owner and (text := formats.refusal(facts.alias, facts.owners)):
+    if has_owner and (text := table_version.refusal(facts.alias, facts.owners)):
         yield Finding(Kind.OTHER_ENVIRONMENT, figures={"error": text})

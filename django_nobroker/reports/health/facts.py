@@ -9,9 +9,9 @@ from typing import Any
 
 from django.utils.functional import cached_property
 
-from ...clock import Now
+from ...db.clock import Now
 from ...models import WorkerProcess
-from ...sql import formats
+from ...sql import table_version
 from ..statistics import periods, stats
 from ..task_controls import HeldTask, held_tasks, hold_of
 from . import backlogs, failures, hangs, stalls
@@ -46,7 +46,7 @@ class Facts(stats.Snapshot):
     @cached_property
     def owners(self) -> list[str]:
         """The environments that the database belongs to."""
-        return formats.owners(self.alias)
+        return table_version.owners(self.alias)
 
     @cached_property
     def workers(self) -> list[Any]:

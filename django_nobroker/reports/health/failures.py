@@ -11,8 +11,8 @@ from django.db import connections
 from django.db.models import Max
 
 from ... import sql
-from ...clock import Ahead, Now
 from ...conf import current
+from ...db.clock import Ahead, Now
 from ...exceptions import Interrupted, LeaseLost
 from ...models import Attempt, Job, Minute, State
 from ...outcomes import Retry

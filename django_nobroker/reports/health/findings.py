@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext, ngettext_lazy
 
-from ..figures import duration, number
+from ..formatting import duration, number
 from ..jobs.states import DUE, FAILING, Status
 
 # There may be a key or a schedule for each user, so up to N findings of a kind are listed.

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from django.db.models import Max, Q
 
 from ... import tasks
-from ...clock import Now
 from ...conf import current
+from ...db.clock import Now
+from ...db.indexes import WrittenOut
 from ...exceptions import NobrokerError
-from ...indexes import WrittenOut
 from ...integrations import adapters
 from ...models import Job, QueueControl, State, Ticket
 from ...models.conditions import HasWaiter

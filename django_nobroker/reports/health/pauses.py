@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from django.db.models import Count, F, Q
 
-from ...clock import Now
+from ...db.clock import Now
 from ...models import BLOCKED_TIME, KeyControl, Schedule, Ticket
 from ...models.tickets import TASK_KEYS, gate_of_task, shown
 from .facts import Facts

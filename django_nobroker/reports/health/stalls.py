@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 from django.db.models import Max, Min
 
-from ...clock import Now
 from ...conf import current
-from ...indexes import WrittenOut
+from ...db.clock import Now
+from ...db.indexes import WrittenOut
 from ...models import GONE_AFTER, Attempt, Job, Minute, State
 from ...models.job import job_subquery
 from ...transitions.moves import EXPIRED

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any
 
 from ... import conf
-from ...clock import Ahead
+from ...db.clock import Ahead
 from ...models import Job, State, TaskInterval, TaskTotal
 from ...transitions.moves import EXPIRED
 from ...values.arguments import EARLIEST

@@ -12,7 +12,7 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from ...exceptions import DatabaseNotReady
 from ...models import FORMAT_VERSION
-from ...sql import formats
+from ...sql import table_version
 from ...tasks.databases import job_databases
 from ..statistics import stats
 from . import database, jobs, pauses, periodic, queues, tasks
@@ -147,7 +147,7 @@ def judge(facts: Facts) -> Health:
     """Like `check`, for a caller that sets the depth or uses the facts too."""
     health, alias, error = Health(facts.alias), facts.alias, ""
     try:
-        health.format = formats.version(alias)
+        health.format = table_version.version(alias)
         if health.can_enqueue:
             found = _run_checks(facts)
             _add_details(health, facts, found)

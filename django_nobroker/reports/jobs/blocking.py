@@ -13,7 +13,7 @@ from django.db.models import Exists, OuterRef, Q, Subquery
 from django.utils.translation import gettext as _
 
 from ... import sql
-from ...clock import Now
+from ...db.clock import Now
 from ...models import KeyControl, State, Ticket
 from ...models.tickets import QUEUE_PREFIX, TURN_PREFIX, gate_of_task
 from ...output.texts import printable, shown_name

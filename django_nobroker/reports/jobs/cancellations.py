@@ -12,7 +12,7 @@ from ...transitions.moves import EXPIRED as EXPIRED_COLUMNS
 from ...transitions.moves import REPLACED as REPLACED_COLUMNS
 from ...transitions.moves import WITHDRAWN as WITHDRAWN_COLUMNS
 from ...transitions.operate import cancelled_before_its_time
-from ..figures import counted
+from ..formatting import counted
 
 EXPIRED_CLASS: str = EXPIRED_COLUMNS["error_class"]
 WITHDRAWN_CLASS: str = WITHDRAWN_COLUMNS["error_class"]

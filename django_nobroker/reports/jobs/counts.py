@@ -12,7 +12,7 @@ from django.db import connections
 from django.db.models import Case, Value, When
 
 from ... import sql
-from ...clock import Now
+from ...db.clock import Now
 from ...models import Attempt, Job, JobQuerySet, State
 from ...models.membership import Among
 from ...sql.counting import BLOCKED_RANGE, DELAYED_RANGES

@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.models import Count
 
 from ... import sql
-from ...clock import Now
+from ...db.clock import Now
 from ...models import Job, Ticket
 from ...models.batches import count_members
 from ...models.tickets import BATCH_PREFIX

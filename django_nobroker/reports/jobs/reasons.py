@@ -18,8 +18,8 @@ from ... import conf, sql, tasks
 from ...models import Job, QueueControl, State, WorkerProcess
 from ...output.texts import JobTexts
 from ...values.crashes import REPEATED_LOSSES, needs_own_turn
-from .. import figures, gates
-from ..figures import Moment
+from .. import formatting, gates
+from ..formatting import Moment
 from ..presence import Presence
 from ..task_controls import held_tasks, hold_of
 from . import steps
@@ -222,7 +222,7 @@ def explain(job: Job, obstacle: Wait, now: datetime) -> str:
     return _message(job, obstacle) % {
         "who": obstacle.who or gettext("(unknown)"),
         "when": f"{when} ({when.away})",
-        "count": figures.number(
+        "count": formatting.number(
             min(obstacle.ahead, MOST_AHEAD), or_more=obstacle.ahead > MOST_AHEAD
         ),
         "queue": job.queue,
@@ -230,7 +230,7 @@ def explain(job: Job, obstacle: Wait, now: datetime) -> str:
         "name": obstacle.detail,
         "attempt": job.attempts,
         "limit": job.max_attempts,
-        "grace": figures.duration(conf.current().options(job.queue).unknown_grace),
+        "grace": formatting.duration(conf.current().options(job.queue).unknown_grace),
     }
 
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from django.db.models import Count, Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
-from ...clock import Now
-from ...indexes import WrittenOut
+from ...db.clock import Now
+from ...db.indexes import WrittenOut
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, NOT_DUE, SETTLED, Attempt, Job, State, Step
 from ...models.conditions import InIds
 from ...models.membership import Among

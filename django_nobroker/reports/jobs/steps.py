@@ -9,15 +9,15 @@ from django.db.models.lookups import LessThanOrEqual
 from django.utils.translation import gettext as _
 
 from ... import sql
+from ...db.fields import RawTextField
 from ...exceptions import SerializationError
-from ...fields import RawTextField
 from ...models import NOT_DUE, Job, State, Step
 from ...output.texts import JobTexts, pretty_json
 from ...tasks import forwarding
 from ...transitions.messages import may_replace
 from ...values import payloads
 from ...values.failures import in_a_line
-from ..figures import duration, instant, number
+from ..formatting import duration, instant, number
 
 # A job may have a step for every item of a long list.
 SHOWN = 100

@@ -17,13 +17,13 @@ from django.db.models.lookups import LessThanOrEqual
 from django.utils.translation import gettext as _
 
 from ... import sql
-from ...clock import Now, monotonic
-from ...fields import RawTextField
+from ...db.clock import Now, monotonic
+from ...db.fields import RawTextField
+from ...masking.redaction import hide_generated
 from ...models import Job
 from ...models.membership import Among
 from ...output.texts import JobTexts, shown_name
 from ...values import payloads
-from ...values.redaction import hide_generated
 from ..errors.last_error import LastError, attempt_failures, last_tracebacks
 from .states import Status, status_of
 from .steps import awaited_name

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from ...clock import Ahead, Now
+from ...db.clock import Ahead, Now
 from ...models import Minute
 from .periods import Period
 

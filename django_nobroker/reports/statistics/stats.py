@@ -20,9 +20,9 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from ... import sql
-from ...clock import Now
 from ...conf import current
-from ...indexes import WrittenOut
+from ...db.clock import Now
+from ...db.indexes import WrittenOut
 from ...integrations import adapters
 from ...models import GONE_AFTER, Job, JobQuerySet, QueueControl, State, WorkerProcess
 from ...values.arguments import QUEUE_NAME

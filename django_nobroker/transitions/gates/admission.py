@@ -15,8 +15,8 @@ from django.conf import settings
 from django.db import connections
 
 from ... import sql
-from ...clock import Now
-from ...fields import UTCDateTimeField
+from ...db.clock import Now
+from ...db.fields import UTCDateTimeField
 from ...models import GateLock, Ticket
 from ...sql import Line
 from ...values.arguments import EARLIEST

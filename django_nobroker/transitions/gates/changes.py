@@ -13,7 +13,7 @@ from django.db import connections
 from django.db.models import Q
 
 from ... import sql
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...models import BLOCKED_OFFSET, BLOCKED_TIME, UNFINISHED, Job, State, Ticket
 from .. import endings
 from ..moves import AMEND, PLACE

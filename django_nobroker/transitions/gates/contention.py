@@ -9,9 +9,9 @@ from typing import Any
 from django.db.models import F, OuterRef, Q, Subquery
 
 from ... import sql
-from ...clock import Ahead
-from ...fields import KeyField
-from ...indexes import WrittenOut
+from ...db.clock import Ahead
+from ...db.fields import KeyField
+from ...db.indexes import WrittenOut
 from ...models import State, Ticket
 from ...models.job import job_subquery
 

@@ -7,7 +7,7 @@ import logging
 from django.db import Error, InterfaceError, OperationalError, connections
 
 from ... import sql
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...output.repeats import RepeatLog
 from ...sql.refusals import reason
 

@@ -8,8 +8,8 @@ from django.db import connections
 from django.utils.functional import cached_property
 
 from ... import sql
-from ...clock import Now
-from ...indexes import WrittenOut
+from ...db.clock import Now
+from ...db.indexes import WrittenOut
 from ...models import Job, State, WorkerProcess
 from ...values.queue_filter import QueueFilter
 from .urgency import Head, first_jobs

@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable
 
 from django.db import Error, connections
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...models import Job, Ticket
 from ..conflicts import retry_on_conflict
 from ..notifications import announce

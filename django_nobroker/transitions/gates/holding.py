@@ -16,7 +16,7 @@ from django.db import connections, transaction
 from django.db.models import Q
 
 from ... import sql, tasks
-from ...clock import Shifted
+from ...db.clock import Shifted
 from ...models import (
     BLOCKED_AND_DUE,
     BLOCKED_OFFSET,

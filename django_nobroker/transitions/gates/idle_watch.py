@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...values.queue_filter import QueueFilter
 from . import markers
 from .forecast import Forecast, WillClaim

@@ -17,7 +17,7 @@ from django.db import connections, transaction
 from django.db.models import F, Max
 
 from ... import sql
-from ...clock import Shifted
+from ...db.clock import Shifted
 from ...models import Batch, BatchRecord, Job, State, Step, Ticket
 from ...models.tickets import BATCH_PREFIX
 from ..conflicts import retry_on_conflict

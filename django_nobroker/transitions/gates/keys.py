@@ -15,11 +15,12 @@ from django.utils.functional import cached_property
 
 from ... import conf, tasks
 from ...exceptions import QueueError
+from ...masking import masks
+from ...masking.credentials import is_listed
 from ...models.tickets import GATE_LENGTH, SLOT_PREFIXES, TURN_PREFIX, Ticket, shown
 from ...tasks.calls import signature_of
-from ...values import masks, payloads
+from ...values import payloads
 from ...values.arguments import plain_signature
-from ...values.credentials import is_listed
 
 
 class Keys(Formatter):

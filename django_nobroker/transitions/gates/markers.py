@@ -15,7 +15,7 @@ from django.db.models import Exists, Q, Subquery, Value
 from django.db.models.lookups import IsNull
 
 from ... import sql
-from ...clock import Now
+from ...db.clock import Now
 from ...models import QueueControl, Ticket
 from .urgency import BEHIND, PAUSED, STOPPED
 

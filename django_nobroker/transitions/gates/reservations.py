@@ -14,7 +14,7 @@ from typing import Any
 from django.db import Error, connections
 
 from ... import sql
-from ...clock import Ahead, Now
+from ...db.clock import Ahead, Now
 from ...models import BLOCKED_TIME, FENCE_LIMIT, Job, JobQuerySet, State, Ticket
 from ..notifications import EVERY_QUEUE, announce
 

@@ -15,8 +15,8 @@ from django.db import connections
 from django.db.models import BigIntegerField, Case, Exists, F, OuterRef, Value, When
 
 from ... import sql
-from ...clock import Ahead, monotonic
-from ...fields import KeyField
+from ...db.clock import Ahead, monotonic
+from ...db.fields import KeyField
 from ...models import BLOCKED_TIME, Job, State, Ticket
 from ...models.job import job_subquery
 from ...models.tickets import QUEUE_PREFIX, SLOT_PREFIXES, TURN_PREFIX

@@ -12,7 +12,7 @@ from django.db import transaction
 from django.db.models import Q, QuerySet
 
 from ... import conf, tasks
-from ...clock import Now
+from ...db.clock import Now
 from ...exceptions import NotATask, QueueError, UnknownTask
 from ...gates import MAX_COUNT
 from ...integrations import adapters

@@ -11,8 +11,8 @@ from django.db import connections
 from django.db.models import Subquery
 
 from ... import sql
-from ...clock import Now, monotonic
-from ...fields import UTCDateTimeField
+from ...db.clock import Now, monotonic
+from ...db.fields import UTCDateTimeField
 from ...models import GateLock, Ticket
 from ...values.arguments import EARLIEST
 from . import markers

@@ -17,7 +17,7 @@ from types import TracebackType
 from django.db import Error, connections
 
 from ... import compat, sql
-from ...clock import Ahead, monotonic
+from ...db.clock import Ahead, monotonic
 from ...models import Batch, JobQuerySet, State, Ticket
 from ...values.chunks import chunked
 from ..conflicts import retry_on_conflict

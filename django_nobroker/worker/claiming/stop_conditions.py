@@ -8,7 +8,7 @@ import math
 from django.db.models import Q
 
 from ... import tasks
-from ...clock import Now, monotonic
+from ...db.clock import Now, monotonic
 from ...models import Job, State
 from ...sql import WINDOW, Lane
 from ..context import Context

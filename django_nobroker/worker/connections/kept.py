@@ -12,7 +12,7 @@ from typing import Any
 from django.db import connections
 
 from ... import sql
-from ...clock import monotonic
+from ...db.clock import monotonic
 from .query_timeout import ping
 
 

@@ -46,7 +46,7 @@ from typing import Protocol
 from django.db import Error, connections
 
 from ... import sql
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...sql.refusals import one_line
 from .kept import KeptConnection
 

@@ -34,7 +34,7 @@ WRITE = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 # The modules whose writes may be repeated: caches, log handlers and a job's progress.
-REPEATABLE = ("django.core.cache.backends.db", "logging", "django_nobroker.transitions.reporting")
+REPEATABLE = ("django.core.cache.backends.db", "logging", "django_nobroker.transitions.progress")
 
 
 class HealthCheck:

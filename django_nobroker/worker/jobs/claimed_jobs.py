@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Sequence
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...models import Job
 from .claimed import UNSTARTED, ClaimedJob, Fault, LeaseState, Phase
 from .completion import Completion

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import SystemRandom
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...sql import Lane
 from ..options import WorkerOptions
 from .peers import Peers

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 from ...transitions.gates.timer import STANDBY
 from ...transitions.notifications import EMPTY, EVERY_QUEUE, GATES, MIN_INTERVAL, JobNotification
 

@@ -12,8 +12,8 @@ from datetime import timedelta
 from django.db import connections
 
 from ... import sql
-from ...clock import monotonic
 from ...consuming.leasing import controls_query
+from ...db.clock import monotonic
 from ...models import Job
 from ...sql import Lane
 from ...values.queue_filter import QueueFilter

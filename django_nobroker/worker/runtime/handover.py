@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import NamedTuple
 
-from ...clock import monotonic
+from ...db.clock import monotonic
 
 
 class Handover(NamedTuple):

@@ -3,7 +3,7 @@
 from django.urls import reverse
 
 from django_nobroker import Queue
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Job
 
 FAILING = reverse("admin:nobroker_job_failing")

@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django.test import tag
 
 from django_nobroker import LeaseLost, Queue, policy, sql
-from django_nobroker.transitions import reporting, settle
+from django_nobroker.transitions import progress, settle
 from tests.support.citus import not_on_citus
 from tests.support.dialects import needs_own_sql
 from tests.support.elsewhere import elsewhere
@@ -142,8 +142,8 @@ class OwnIsolationTests(ProgressCase):
         execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         job.set_progress(0.5)
         # What the worker does a moment later.
-        if unsaved := reporting.unsaved([job]):
-            elsewhere(reporting.save, "default", unsaved)
+        if unsaved := progress.unsaved([job]):
+            elsewhere(progress.save, "default", unsaved)
 
     def test_report_does_not_conflict_with_the_ack_or_checkpoint(self):
         for handler in (
@@ -181,8 +181,8 @@ class CopyTests(ProgressCase):
         class Source(io.StringIO):
             def read(self, size=-1):
                 job.set_progress(0.5)
-                if unsaved := reporting.unsaved([job]):
-                    elsewhere(reporting.save, "default", unsaved)
+                if unsaved := progress.unsaved([job]):
+                    elsewhere(progress.save, "default", unsaved)
                 return super().read(size)
 
         statement, source = "COPY auth_group(name) FROM STDIN", Source("imported\n")

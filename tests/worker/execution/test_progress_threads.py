@@ -7,7 +7,7 @@ from django.db import InterfaceError, OperationalError, connection, connections,
 from django.test import override_settings, tag
 
 from django_nobroker import LeaseLost, Queue
-from django_nobroker.transitions import reporting
+from django_nobroker.transitions import progress
 from tests.support.dialects import needs_own_sql
 from tests.support.elsewhere import elsewhere
 from tests.support.progress import (
@@ -29,7 +29,7 @@ waits_for_worker = mock.patch("django_nobroker.sql.sqlite.PROBE_MILLISECONDS", 6
 
 def wait_for_renewer():
     """Wait for one full tick of the renewer, which is over once the next one begins."""
-    with mock.patch.object(reporting, "unsaved", wraps=reporting.unsaved) as ticks:
+    with mock.patch.object(progress, "unsaved", wraps=progress.unsaved) as ticks:
         eventually(lambda: ticks.call_count >= 2)
 
 
@@ -64,7 +64,7 @@ class ThreadTests(ProgressCase):
                     job.set_progress(number / 50, f"part {number}")
                 return connection.connect.call_count
 
-        with mock.patch.object(reporting, "CHECK_EVERY", 3600):
+        with mock.patch.object(progress, "CHECK_EVERY", 3600):
             job = self.finish(lambda job: self.assertEqual(elsewhere(report, job), 1))
         self.assertEqual((job.progress, job.progress_note), (1.0, "part 50"))
 
@@ -81,12 +81,12 @@ class ThreadTests(ProgressCase):
             elsewhere(report, job)
             elsewhere(report, job)
 
-        with mock.patch.object(reporting, "CHECK_EVERY", 3600):
+        with mock.patch.object(progress, "CHECK_EVERY", 3600):
             self.finish(handler, "cancelled")
         self.assertEqual(len(raised), 2)
 
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
-    @mock.patch.object(reporting, "CHECK_EVERY", 0)
+    @mock.patch.object(progress, "CHECK_EVERY", 0)
     @waits_for_worker
     def test_reports_and_cancellations_do_not_wait_for_a_renewal(self):
         raised = []
@@ -183,7 +183,7 @@ class ThreadTests(ProgressCase):
 
 
 @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
-@mock.patch.object(reporting, "CHECK_EVERY", 3600)
+@mock.patch.object(progress, "CHECK_EVERY", 3600)
 class BurstTests(ProgressCase):
     """A library's thread reports twice between two checks, and the handler goes on."""
 

@@ -7,8 +7,8 @@ from django.db import connection
 from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, sql
-from django_nobroker.clock import Ahead
 from django_nobroker.consuming import cleanups
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Step
 from django_nobroker.transitions import retention
 

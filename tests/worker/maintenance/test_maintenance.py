@@ -7,7 +7,7 @@ from django.db import DataError
 from django.test import TestCase, tag
 
 from django_nobroker import Queue, sql, transitions
-from django_nobroker.clock import Ahead, Now
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import Minute, WorkerProcess
 from django_nobroker.reports.statistics.stats import is_gone
 from django_nobroker.worker import maintenance

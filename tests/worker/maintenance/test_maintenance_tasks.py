@@ -7,7 +7,7 @@ from django.db import OperationalError
 from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job
 from django_nobroker.worker.connections.own.connection import Unreachable
 from django_nobroker.worker.maintenance import reaping
@@ -109,7 +109,9 @@ class ReapTests(Quiet, TestCase):
         [job] = self.expired(1)
         seen_expired(job, seconds=60)
         bench = Bench()
-        down = mock.patch.object(transitions.sweep, "pending", side_effect=OperationalError("gone"))
+        down = mock.patch.object(
+            transitions.reaping, "pending", side_effect=OperationalError("gone")
+        )
         with down, mock.patch.object(bench.maintenance.db, "run", self.unreachable()):
             bench.maintenance.tick()
         for _ in range(2):

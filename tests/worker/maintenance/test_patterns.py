@@ -3,7 +3,7 @@
 from django.test import TestCase, override_settings
 
 from django_nobroker import Queue
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports.presence import Presence
 from django_nobroker.worker.renewal import visibility_timeouts

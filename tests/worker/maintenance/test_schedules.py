@@ -9,7 +9,7 @@ from unittest import mock
 from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue
-from django_nobroker.clock import Ahead, Now, monotonic
+from django_nobroker.db.clock import Ahead, Now, monotonic
 from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.signals import job_enqueued
 from django_nobroker.tasks import SUPPORTED

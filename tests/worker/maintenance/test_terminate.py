@@ -12,8 +12,8 @@ from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Queue, transitions
-from django_nobroker.clock import Ahead
 from django_nobroker.conf import QueueOptions
+from django_nobroker.db.clock import Ahead
 from django_nobroker.exceptions import Terminated
 from django_nobroker.models import Attempt, WorkerProcess
 from django_nobroker.transitions import termination

@@ -5,7 +5,7 @@ import asyncio
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import Limit, Queue, Reject, Retry, Snooze, policy
-from django_nobroker.clock import Now
+from django_nobroker.db.clock import Now
 from django_nobroker.models import Attempt, Job, KeyControl
 from tests.support.work import Quiet, work
 

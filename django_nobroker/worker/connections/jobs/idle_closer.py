@@ -8,8 +8,8 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from ....blocking import call_on_threads
-from ....clock import monotonic
+from ....db.clock import monotonic
+from ....threaded_calls import call_on_threads
 from .. import registry
 from ..shortage import all_shortages
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from django.db import Error
 
 from .... import sql
-from ....clock import monotonic
+from ....db.clock import monotonic
 from ..shortage import shortage_of
 
 if TYPE_CHECKING:

@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import connections
 
 from .... import sql
-from ....blocking import call_on_threads
-from ....clock import monotonic
+from ....db.clock import monotonic
 from ....output.logs import about
+from ....threaded_calls import call_on_threads
 from ..shortage import shortage_of
 from .newcomers import Newcomers
 

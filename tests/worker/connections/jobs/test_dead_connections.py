@@ -7,7 +7,7 @@ from django.db import connection, connections
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, policy, sql
-from django_nobroker.clock import monotonic
+from django_nobroker.db.clock import monotonic
 from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.jobs import managed, managed_thread, waiting
 from django_nobroker.worker.execution import runner

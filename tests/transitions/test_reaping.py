@@ -8,11 +8,11 @@ from django.db import Error, IntegrityError, OperationalError, connection
 from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import BackoffPolicy, Limit, Queue, conf, sql, transitions
-from django_nobroker.clock import Ahead
+from django_nobroker.db.clock import Ahead
 from django_nobroker.events import report_and_count
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Attempt, Job, Message
-from django_nobroker.transitions import sweep
+from django_nobroker.transitions import reaping
 from django_nobroker.values.failures import Failure
 from tests.support.rows import age, alter, bring_forward, expire, insert, seen_expired, snapshot
 from tests.support.work import Quiet, states
@@ -115,8 +115,8 @@ class ReapTests(Quiet, TestCase):
 
     @tag("exhaustive", "locks")
     def test_reap_works_in_batches(self):
-        expire(*leased(sweep.REAP_CHUNK + 5))
-        self.assertEqual(reap(), sweep.REAP_CHUNK)
+        expire(*leased(reaping.REAP_CHUNK + 5))
+        self.assertEqual(reap(), reaping.REAP_CHUNK)
         self.assertEqual(reap(), 5)
         self.assertEqual(reap(), 0)
 
@@ -125,7 +125,7 @@ class ReapTests(Quiet, TestCase):
         jobs = leased(2)
         expire(*jobs)
         before = [snapshot(job) for job in jobs]
-        patience = OPTIONS.visibility_timeout * sweep.PATIENCE
+        patience = OPTIONS.visibility_timeout * reaping.PATIENCE
         with self.assertNoLogs("django_nobroker"), self.assertRaises(transitions.HeldUp):
             reap(asked=time.monotonic() - patience - 0.001)
         self.assertEqual([snapshot(job) for job in jobs], before)
@@ -168,7 +168,7 @@ class OtherWaysToReapTests(Quiet, TestCase):
         jobs = [*leased(2), *leased(max_attempts=1)]
         expire(*jobs)
         reported = []
-        with mock.patch.object(sweep, "REAP_CHUNK", 2):
+        with mock.patch.object(reaping, "REAP_CHUNK", 2):
             found = list(transitions.recover("default", reported.extend))
         self.assertCountEqual(found, [(job.id, job.max_attempts == 1) for job in jobs])
         self.assertCountEqual([outcome.job for outcome in reported], jobs)
@@ -178,21 +178,21 @@ class OtherWaysToReapTests(Quiet, TestCase):
     def test_job_that_is_settled_meanwhile_is_not_reported(self):
         done, _ = jobs = leased(2)
         expire(*jobs)
-        read = sweep._locked
+        read = reaping._locked
 
         def read_and_ack(expired):
             found = read(expired)
             Queue().ack(done)
             return found
 
-        with mock.patch.object(sweep, "_locked", read_and_ack):
+        with mock.patch.object(reaping, "_locked", read_and_ack):
             self.assertEqual(reap(), 1)
 
 
 class PendingTests(TestCase):
     def assert_pending(self, expired=(), *, has_gates=False, has_messages=False):
-        self.assertEqual(sweep.pending("default", None), ([*expired], has_gates, has_messages))
-        self.assertEqual(sweep.queues_with_expired("default", None), [*expired])
+        self.assertEqual(reaping.pending("default", None), ([*expired], has_gates, has_messages))
+        self.assertEqual(reaping.queues_with_expired("default", None), [*expired])
 
     def test_each_kind_of_maintenance_is_found(self):
         [job] = leased()
@@ -211,7 +211,7 @@ class RefusedRowTests(Quiet, TestCase):
         super().setUp()
         self.jobs = leased(3)
         expire(*self.jobs)
-        apply = sweep.settle.apply
+        apply = reaping.settle.apply
 
         def refuse_second(alias, outcomes):
             ended = apply(alias, outcomes)
@@ -219,7 +219,7 @@ class RefusedRowTests(Quiet, TestCase):
                 raise IntegrityError("a trigger of the project")
             return ended
 
-        self.enterContext(mock.patch.object(sweep.settle, "apply", refuse_second))
+        self.enterContext(mock.patch.object(reaping.settle, "apply", refuse_second))
 
     def test_row_that_the_database_refuses_does_not_stop_the_others(self):
         with self.assertLogs("django_nobroker", "ERROR") as logs:
@@ -372,7 +372,7 @@ class LostConnectionTests(TransactionTestCase):
         expire(*leased())
         for self.earlier_errors in ([], [IntegrityError()]):
             with (
-                mock.patch.object(sweep.settle, "apply", self.lose_connection),
+                mock.patch.object(reaping.settle, "apply", self.lose_connection),
                 self.assertNoLogs("django_nobroker"),
                 self.assertRaises(Error),
             ):

@@ -31,7 +31,7 @@ from django.db import (
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import compat, sql
-from ..clock import monotonic
+from ..db.clock import monotonic
 from ..models import Job
 from ..sql.optional_tables import savepoint_if_atomic
 from .conflicts import despite_cursor

@@ -15,10 +15,10 @@ from django.db import DatabaseError, connections, transaction
 from django.db.models import F, Q, Value
 
 from .. import sql
-from ..clock import Ahead, Now, monotonic
 from ..conf import QueueOptions, current
-from ..fields import KeyField
-from ..indexes import WrittenOut
+from ..db.clock import Ahead, Now, monotonic
+from ..db.fields import KeyField
+from ..db.indexes import WrittenOut
 from ..models import Job, JobQuerySet, Message, State, Ticket
 from ..models.tickets import split_marker
 from ..output.logs import about

@@ -7,7 +7,7 @@ from datetime import datetime
 from django.db.models import Max
 from django.db.models.functions import Coalesce
 
-from ..clock import Now
+from ..db.clock import Now
 from ..models import PeriodicSetting
 
 # The time, in a form that `aggregate()` accepts.

@@ -1,7 +1,6 @@
 """Partial indexes and constraints, with a plain index on databases that have no partial ones.
 
-Django's own `condition` warns on MySQL (models.W037, W036), which has none. Migrations import these
-classes, so their paths must stay.
+Django's own `condition` warns on MySQL (models.W037, W036), which has none.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from .clock import monotonic
+from .db.clock import monotonic
 
 # Seconds. It is enough for a server to accept a cancel request.
 DEFAULT_TIMEOUT = 1.0

@@ -17,9 +17,10 @@ from urllib.parse import quote, quote_plus, unquote
 from django.utils.functional import cached_property
 
 from ..exceptions import SerializationError
-from . import credentials, masks, payloads
+from ..values import payloads
+from ..values.failures import CUT
+from . import credentials, masks
 from .credentials import MASK, Span
-from .failures import CUT
 
 # The shortest secrets that are searched for: in general, one that is only letters or only digits
 # (unless it is a password), and an integer such as a card number.

@@ -9,14 +9,14 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION, Format, Job, WorkerProcess
-from django_nobroker.sql import formats
+from django_nobroker.sql import table_version
 from django_nobroker.tasks import SUPPORTED
 
 
 class VersionTests(TestCase):
     def test_missing_format_row_means_the_current_version(self):
         Format.objects.all().delete()
-        self.assertEqual(formats.version("default"), FORMAT_VERSION)
+        self.assertEqual(table_version.version("default"), FORMAT_VERSION)
 
     def test_migrate_writes_the_version(self):
         Format.objects.all().delete()
@@ -24,14 +24,16 @@ class VersionTests(TestCase):
         self.assertEqual(Format.objects.get().version, FORMAT_VERSION)
 
     def test_migrate_raises_an_older_version(self):
-        Format.objects.update_or_create(key=formats.KEY, defaults={"version": FORMAT_VERSION - 1})
-        formats.write("default")
+        Format.objects.update_or_create(
+            key=table_version.KEY, defaults={"version": FORMAT_VERSION - 1}
+        )
+        table_version.write("default")
         self.assertEqual(Format.objects.get().version, FORMAT_VERSION)
 
     def test_migrate_keeps_a_newer_version(self):
-        Format.objects.update_or_create(key=formats.KEY, defaults={"version": 99})
-        formats.write("default")
-        self.assertEqual(formats.version("default"), 99)
+        Format.objects.update_or_create(key=table_version.KEY, defaults={"version": 99})
+        table_version.write("default")
+        self.assertEqual(table_version.version("default"), 99)
 
 
 class MissingTablesTests(TransactionTestCase):
@@ -40,7 +42,7 @@ class MissingTablesTests(TransactionTestCase):
             editor.alter_db_table(WorkerProcess, "nobroker_worker", "elsewhere_worker")
         try:
             with self.assertRaisesMessage(DatabaseNotReady, "nobroker_worker: run manage.py"):
-                formats.version("default")
+                table_version.version("default")
         finally:
             with connection.schema_editor() as editor:
                 editor.alter_db_table(WorkerProcess, "elsewhere_worker", "nobroker_worker")
@@ -51,7 +53,7 @@ class MissingTablesTests(TransactionTestCase):
             cursor.execute(rename.format("charted", "elsewhere"))
         try:
             with self.assertRaisesMessage(DatabaseNotReady, "column charted in nobroker_worker"):
-                formats.version("default")
+                table_version.version("default")
             # The new code, before it migrates.
             if SUPPORTED:
                 call_command("nobroker_check", stdout=StringIO())
@@ -65,10 +67,10 @@ class MissingTablesTests(TransactionTestCase):
             editor.alter_db_table(Job, "nobroker_job", "elsewhere_job")
         try:
             with self.assertRaisesMessage(DatabaseNotReady, "manage.py migrate"):
-                formats.version("default")
-            formats.write("default")
+                table_version.version("default")
+            table_version.write("default")
         finally:
             with connection.schema_editor() as editor:
                 editor.alter_db_table(Format, "elsewhere_meta", "nobroker_meta")
                 editor.alter_db_table(Job, "elsewhere_job", "nobroker_job")
-        self.assertEqual(formats.version("default"), FORMAT_VERSION)
+        self.assertEqual(table_version.version("default"), FORMAT_VERSION)

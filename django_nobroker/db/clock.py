@@ -1,7 +1,7 @@
 """The database's clock, in UTC at the start of the statement. All job times come from it.
 
 Not CURRENT_TIMESTAMP: PostgreSQL's is the start of the transaction, and MySQL's is in the session's
-time zone. Migrations import Now for db_default, so its path must stay.
+time zone.
 
 On PostgreSQL, these expressions avoid what Citus refuses in an UPDATE: the clock inside CASE or
 COALESCE, and arithmetic on a column that could depend on the session's time zone.

@@ -1,0 +1,1 @@
+"""Extensions of Django's database layer that know nothing about jobs."""

@@ -1,0 +1,1 @@
+"""Finds secrets, and hides them in payloads and in free text."""
