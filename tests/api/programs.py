@@ -11,7 +11,7 @@ from django.conf import settings
 from django.core.servers.basehttp import WSGIServer, run
 from django.core.wsgi import get_wsgi_application
 
-from tests.concurrency.scene import mark
+from tests.concurrency.programs.scene import mark
 
 LEASE = 2
 

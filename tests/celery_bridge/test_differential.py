@@ -92,7 +92,7 @@ class DifferentialTests(RedisTestCase):
         notes.mkdir()
         nobroker = QUICK | {"CELERY_APP": f"{app}.app"} if side == "bridge" else {}
         env = environment() | {
-            "DJANGO_SETTINGS_MODULE": "tests.concurrency.settings",
+            "DJANGO_SETTINGS_MODULE": "tests.concurrency.programs.settings",
             "NOBROKER_TEST_CHANGES": json.dumps({"NOBROKER": nobroker}),
             "DIFFERENTIAL_BROKER": broker,
             "DIFFERENTIAL_RESULTS": results,

@@ -17,7 +17,7 @@ from django_nobroker import Job, Queue
 from tests.support import DEADLINE
 from tests.support.processes import alone, environment, spawn
 
-from .forked import Forked
+from .programs.forked import Forked
 
 QUICK = {
     "VISIBILITY_TIMEOUT": 2.0,
@@ -126,7 +126,7 @@ class ProcessTestCase(TransactionTestCase):
             "DEBUG": self.debug,
         }
         env = environment() | {
-            "DJANGO_SETTINGS_MODULE": "tests.concurrency.settings",
+            "DJANGO_SETTINGS_MODULE": "tests.concurrency.programs.settings",
             "NOBROKER_TEST_CHANGES": json.dumps(changes),
             "NOBROKER_TEST_SCENE": str(self.scene),
         }
@@ -136,7 +136,7 @@ class ProcessTestCase(TransactionTestCase):
 
     def worker(self, handler=None, *options, **settings):
         """Start a worker, as manage.py would, for a handler of this package."""
-        path = [] if handler is None else [f"tests.concurrency.handlers:{handler}"]
+        path = [] if handler is None else [f"tests.concurrency.programs.handlers:{handler}"]
         return self.start("worker", "-m", "django", "nobroker_work", *path, *options, **settings)
 
     def start_previous(self, *command):
@@ -145,7 +145,7 @@ class ProcessTestCase(TransactionTestCase):
 
     def producer(self, name, count, *options, **settings):
         """Start a process that enqueues; see `producer`."""
-        module = "tests.concurrency.producer"
+        module = "tests.concurrency.programs.producer"
         return self.start("producer", "-m", module, name, count, *options, **settings)
 
     def wait_for(self, condition, what):

@@ -23,13 +23,13 @@ from django_nobroker import Job
 from django_nobroker.tasks import SUPPORTED
 from tests.support.dialects import needs_own_sql
 
-from .held_tasks import TaskHolds
+from .programs.held_tasks import TaskHolds
 from .stage import ProcessTestCase, other_sessions
 
 if SUPPORTED:
-    from . import chaos_jobs
-    from .chaos_account import Account, Kill
-    from .chaos_faults import RowFaults, SessionFaults, WorkerFaults
+    from .programs import chaos_jobs
+    from .programs.chaos_account import Account, Kill
+    from .programs.chaos_faults import RowFaults, SessionFaults, WorkerFaults
 
 TAGS = ["chaos"]
 

@@ -19,7 +19,7 @@ class PoisonTests(ProcessTestCase):
     def keep_running(self, *options):
         """Start the worker again whenever it has died, until there is nothing left to do."""
         deaths = 0
-        handler = "tests.concurrency.harmful:end_process"
+        handler = "tests.concurrency.programs.harmful:end_process"
         worker = self.start("worker", "-m", "django", "nobroker_work", handler, *options)
         while Job.objects.filter(state__in=["ready", "leased"]).exists():
             if not worker.has_ended:

@@ -85,12 +85,12 @@ class BareProjectTests(ProcessTestCase):
             "import django; django.setup(); from django.db import transaction\n"
             "from django_nobroker.tasks.framework import task, default_task_backend\n"
             "from django_nobroker import Queue\n"
-            "from tests.concurrency.bare_tasks import double\n"
+            "from tests.concurrency.programs.bare_tasks import double\n"
             "with transaction.atomic():\n"
             "    double.enqueue(21); Queue('work').enqueue([1])\n"
         )
         self.run_bare("-c", enqueue)
-        handler = "tests.concurrency.bare_tasks:look"
+        handler = "tests.concurrency.programs.bare_tasks:look"
         said = self.run_bare("-m", "django", "nobroker_work", handler, "--burst")
         self.assertIn("succeeded 2", said)
         self.assertEqual(Job.objects.get(task__gt="").result, "42")

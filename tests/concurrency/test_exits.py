@@ -16,11 +16,11 @@ from tests.support.exits import ACT, STARTED, ExitCase, missing_table
 from tests.support.processes import ROOT
 from tests.task_samples import add
 
-from .lasting import ignore_limit
+from .programs.lasting import ignore_limit
 
 TAGS = ["exits"]
 
-STARTING = "tests.concurrency.starting:handle"
+STARTING = "tests.concurrency.programs.starting:handle"
 on_linux = skipUnless(sys.platform == "linux", "needs /proc")
 
 
@@ -169,7 +169,7 @@ class StartupTests(ExitCase):
         return said
 
     def test_stop_signal_while_a_handler_is_imported_starts_no_job(self):
-        self.nobroker = {"HANDLER": "tests.concurrency.opening.read_certificate"}
+        self.nobroker = {"HANDLER": "tests.concurrency.programs.opening.read_certificate"}
         self.mark("slow")
         self.queue.enqueue(1)
         for options in ((), ("--preload",)):
@@ -250,7 +250,7 @@ class ExitTests(ExitCase):
 
     def test_forked_worker_runs_its_own_finalizers_and_not_its_parents(self):
         self.queue.enqueue_many([1, 2, 3])
-        handler = "tests.concurrency.opening:read_certificate"
+        handler = "tests.concurrency.programs.opening:read_certificate"
         parent = self.work("--preload", "--max-jobs", 1, handler=handler)
         self.wait_for_states(done=3)
         # Python prints the exit of a process that is stopped in a finalizer during start-up.
@@ -262,7 +262,7 @@ class ExitTests(ExitCase):
 
     def test_preload_warns_of_what_the_workers_would_share_or_lack(self):
         self.mark("careless")
-        handler = "tests.concurrency.opening:read_certificate"
+        handler = "tests.concurrency.programs.opening:read_certificate"
         said = self.work("--preload", "--burst", handler=handler).wait()
         self.assertIn(f"connections to 127.0.0.1:{self.marks('port')[0]}. ", said)
         self.assertIn("a ProcessPoolExecutor", said)

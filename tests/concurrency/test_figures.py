@@ -31,10 +31,12 @@ from tests.support.reports import scrape
 from .stage import ProcessTestCase
 
 if SUPPORTED:
-    from . import incident
+    from .programs import incident
 
 TAGS = ["faults"]
-NOBROKER = {"QUEUES": {"images": {"HANDLER": "tests.concurrency.incident.resize", "KEEP_DONE": 0}}}
+NOBROKER = {
+    "QUEUES": {"images": {"HANDLER": "tests.concurrency.programs.incident.resize", "KEEP_DONE": 0}}
+}
 
 
 @dataclass

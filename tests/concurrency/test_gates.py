@@ -25,15 +25,15 @@ from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Unique, 
 from django_nobroker.models import UNFINISHED, Ticket
 from django_nobroker.transitions.gates.admission import ROUND_SIZE
 
-from . import gated_tasks
-from .held_tasks import TaskHolds
+from .programs import gated_tasks
+from .programs.held_tasks import TaskHolds
 from .stage import DEADLINE, PREFETCH, PREVIOUS, QUICK, ProcessTestCase
 
 TAGS = ["faults"]
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", 5))
 WITHOUT = os.environ.get("CHAOS_WITHOUT")
-WORK = ("nobroker_work", "tests.concurrency.gated:handle", "--concurrency", "4")
+WORK = ("nobroker_work", "tests.concurrency.programs.gated:handle", "--concurrency", "4")
 LIMITS = [Limit(2, key="{limit}"), Limit(4, key="shared")]
 GATES = {
     "limit": LIMITS,
@@ -56,9 +56,16 @@ class UniqueTests(ProcessTestCase):
         User.objects.create(username="ann")
         for _ in range(2):
             self.start(
-                "worker", "-m", "django", "nobroker_work", "tests.concurrency.gated:read_name"
+                "worker",
+                "-m",
+                "django",
+                "nobroker_work",
+                "tests.concurrency.programs.gated:read_name",
             )
-        savers = [self.start("save", "-m", "tests.concurrency.gated", "save", 250) for _ in "abcd"]
+        savers = [
+            self.start("save", "-m", "tests.concurrency.programs.gated", "save", 250)
+            for _ in "abcd"
+        ]
         for saver in savers:
             saver.wait()
         self.wait_for(lambda: self.states().keys() == {"done", "cancelled"}, "all jobs to end")
@@ -74,7 +81,7 @@ class ChaosTests(ProcessTestCase):
         self.random = random.Random(os.environ.get("CHAOS_SEED", "1"))
         self.control, self.controls = None, []
         self.holds = TaskHolds(self.random, gated_tasks.first, gated_tasks.second)
-        self.start("sql", "-m", "tests.concurrency.gated", "sql")
+        self.start("sql", "-m", "tests.concurrency.programs.gated", "sql")
         if PREVIOUS:
             self.forks = False
             self.wait_until_said(self.start_previous(*WORK, "-q", "work"), "Ctrl-C")

@@ -16,7 +16,7 @@ from tests.docs.pages import page
 from tests.support.processes import environment, finish, spawn
 from tests.support.work import DEADLINE
 
-from .recipes import container_variables
+from .programs.recipes import container_variables
 from .stage import ProcessTestCase
 
 SETTINGS = """

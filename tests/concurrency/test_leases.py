@@ -10,7 +10,7 @@ from django_nobroker.models import Attempt
 
 from .stage import QUICK, ProcessTestCase
 
-HANDLERS = "tests.concurrency.handlers"
+HANDLERS = "tests.concurrency.programs.handlers"
 
 
 class RenewalTests(ProcessTestCase):
@@ -57,8 +57,13 @@ class RescueTests(ProcessTestCase):
 
     def test_unanswered_lease_costs_no_attempt(self):
         self.queue.enqueue("job")
-        worker = self.start("worker", "-m", "tests.concurrency.sabotage", "lose_first_claim",
-                            f"{HANDLERS}:note")  # fmt: skip
+        worker = self.start(
+            "worker",
+            "-m",
+            "tests.concurrency.programs.sabotage",
+            "lose_first_claim",
+            f"{HANDLERS}:note",
+        )
         self.wait_for_states(done=1)
         worker.stop()
         self.assertEqual(Job.objects.get().attempts, 1)
@@ -66,14 +71,14 @@ class RescueTests(ProcessTestCase):
 
     def test_failed_completion_is_retried(self):
         self.queue.enqueue("job")
-        worker = self.start("worker", "-m", "tests.concurrency.sabotage", "lose_settling",
+        worker = self.start("worker", "-m", "tests.concurrency.programs.sabotage", "lose_settling",
                             f"{HANDLERS}:note")  # fmt: skip
         self.wait_for_states(done=1)
         worker.stop()
 
     def test_a_dead_loop_ends_the_process(self):
         self.queue.enqueue("job")
-        worker = self.start("worker", "-m", "tests.concurrency.sabotage", "die_claiming",
+        worker = self.start("worker", "-m", "tests.concurrency.programs.sabotage", "die_claiming",
                             f"{HANDLERS}:note")  # fmt: skip
         self.wait_for(lambda: worker.has_ended, "the end of the worker")
         self.assertNotEqual(worker.process.returncode, 0)

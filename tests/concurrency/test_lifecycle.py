@@ -15,7 +15,7 @@ class LifecycleTests(ExitCase):
     def work(self, *options):
         for name in ("events", "held", "go"):
             (self.scene / name).unlink(missing_ok=True)
-        return super().work(*options, handler="tests.concurrency.announcing:handle")
+        return super().work(*options, handler="tests.concurrency.programs.announcing:handle")
 
     def events(self):
         """Return what each process has recorded."""

@@ -27,7 +27,7 @@ TAGS = ["faults"]
 JOBS = int(os.environ.get("MESSAGE_JOBS", "60"))
 SEED = os.environ.get("CHAOS_SEED", "1")
 GATES = [{}, {}, {"limit": Limit(4, key="limit")}, {"rate": Rate(1000, per=1, key="rate")}]
-WORK = ("nobroker_work", "tests.concurrency.receiving:handle", "--concurrency", "2")
+WORK = ("nobroker_work", "tests.concurrency.programs.receiving:handle", "--concurrency", "2")
 SENDERS = 3
 
 

@@ -6,7 +6,7 @@ from django.db import connection
 
 from django_nobroker import Job
 
-from .proxy import Proxy
+from .programs.proxy import Proxy
 from .stage import QUICK, ProcessTestCase
 
 TAGS = ["faults"]

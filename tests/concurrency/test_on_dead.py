@@ -4,7 +4,7 @@ from collections import Counter
 
 from django_nobroker import Job
 
-from .dying import die
+from .programs.dying import die
 from .stage import QUICK, ProcessTestCase
 
 
@@ -14,7 +14,14 @@ class OnDeadTests(ProcessTestCase):
         self.queue.enqueue_many([how] * 50, max_attempts=1)
 
     def work(self, **settings):
-        command = ("nobroker_work", "tests.concurrency.dying:handler", "-q", "work", "-c", 100)
+        command = (
+            "nobroker_work",
+            "tests.concurrency.programs.dying:handler",
+            "-q",
+            "work",
+            "-c",
+            100,
+        )
         return self.start("worker", "-m", "django", *command, nobroker=settings)
 
     def test_hook_runs_once_after_exceptions_timeouts_and_kills(self):

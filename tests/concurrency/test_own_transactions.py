@@ -11,7 +11,7 @@ from django.db import connection
 
 from django_nobroker.models import Attempt, Job
 
-from .importing import CALLS
+from .programs.importing import CALLS
 from .stage import QUICK, ProcessTestCase
 
 TAGS = ["faults"]
@@ -33,7 +33,7 @@ class LongTransactionTests(ProcessTestCase):
                 "-m",
                 "django",
                 "nobroker_work",
-                f"{__package__}.importing:run",
+                f"{__package__}.programs.importing:run",
                 "-c",
                 slots,
             )

@@ -8,7 +8,7 @@ from django.db import connection
 from django_nobroker import Job
 from tests.support.preparing import needs_preparing
 
-from .pooler import PGBOUNCER, start_pooler
+from .programs.pooler import PGBOUNCER, start_pooler
 from .stage import ProcessTestCase
 
 TAGS = ["faults"]

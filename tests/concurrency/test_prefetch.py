@@ -19,11 +19,11 @@ from django.test import tag
 from django_nobroker import Job
 from django_nobroker.tasks import SUPPORTED
 
-from .proxy import Proxy
+from .programs.proxy import Proxy
 from .stage import QUICK, ProcessTestCase
 
 if SUPPORTED:
-    from .prefetched import TASKS, plain
+    from .programs.prefetched import TASKS, plain
 
 TAGS = ["faults"]
 

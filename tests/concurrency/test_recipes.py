@@ -43,7 +43,7 @@ class Faults:
 
     forks = False
     nobroker = QUICK | {
-        "HANDLER": "tests.concurrency.recipes.work",
+        "HANDLER": "tests.concurrency.programs.recipes.work",
         "API_CLIENTS": CLIENTS,
         # The job is leased while the recipe's other processes start and compete for the CPU.
         "VISIBILITY_TIMEOUT": 10.0,
@@ -63,7 +63,7 @@ class Faults:
         return self.queue.enqueue({"path": "cat.jpg"}, **options)
 
     def launch(self):
-        program = self.start("recipe", "-m", "tests.concurrency.recipes", *self.recipe)
+        program = self.start("recipe", "-m", "tests.concurrency.programs.recipes", *self.recipe)
         self.addCleanup(self.kill, program)
         return program
 

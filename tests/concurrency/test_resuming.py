@@ -16,7 +16,7 @@ from django_nobroker.models import Step
 from tests.steps.tables import Row, Tables, counts, increment
 from tests.support.work import Quiet
 
-from . import scene
+from .programs import scene
 from .stage import QUICK, ProcessTestCase
 
 TAGS = ["faults"]

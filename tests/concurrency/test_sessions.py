@@ -8,12 +8,12 @@ from django.db import connection, transaction
 from django_nobroker import Job
 from django_nobroker.models import Attempt, WorkerProcess
 
-from .harmful import DIRTY
+from .programs.harmful import DIRTY
 from .stage import QUICK, ProcessTestCase, cut_other_sessions, other_sessions
 
 TAGS = ["faults"]
 
-HARMFUL = "tests.concurrency.harmful"
+HARMFUL = "tests.concurrency.programs.harmful"
 
 
 class LeftBehindTests(ProcessTestCase):

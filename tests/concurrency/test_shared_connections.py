@@ -9,7 +9,7 @@ from django.test import tag
 from django_nobroker import Job
 from tests.support.roles import Role
 
-from .proxy import Proxy
+from .programs.proxy import Proxy
 from .stage import ProcessTestCase
 
 TAGS = ["faults"]

@@ -9,7 +9,7 @@ from django.db import connection
 from django_nobroker import Queue
 from tests.support.roles import Role
 
-from . import scene
+from .programs import scene
 from .stage import ProcessTestCase
 
 TAGS = ["faults"]

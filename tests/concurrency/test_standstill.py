@@ -12,7 +12,10 @@ class StandstillTests(ProcessTestCase):
     forks = False
 
     def sabotaged(self, fault, handler):
-        module, path = "tests.concurrency.sabotage", f"tests.concurrency.handlers:{handler}"
+        module, path = (
+            "tests.concurrency.programs.sabotage",
+            f"tests.concurrency.programs.handlers:{handler}",
+        )
         self.queue.enqueue({"effect": "one", "fail_first": True})
         return self.start("worker", "-m", module, fault, path)
 

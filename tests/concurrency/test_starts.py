@@ -20,13 +20,13 @@ MIGRATION = """from django.db import migrations
 class Migration(migrations.Migration):
     dependencies = {}
 """
-SETTINGS = """from tests.concurrency.settings import *
+SETTINGS = """from tests.concurrency.programs.settings import *
 INSTALLED_APPS += ["shipped"]
 """
 METRICS = """
 from opentelemetry import metrics
 from opentelemetry.sdk.metrics import MeterProvider, export
-from tests.concurrency import scene
+from tests.concurrency.programs import scene
 
 class File:
     write = staticmethod(lambda text: scene.mark("metrics", " ".join(text.split())))

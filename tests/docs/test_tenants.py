@@ -7,7 +7,7 @@ from unittest import skipUnless
 from django.db import connection
 from django.test import tag
 
-from tests.concurrency.pooler import PGBOUNCER, start_pooler
+from tests.concurrency.programs.pooler import PGBOUNCER, start_pooler
 
 from .project import GuideTestCase
 

@@ -13,7 +13,7 @@ from django.db import connections, transaction
 
 from django_nobroker import Job, Limit, Snooze, send, task
 from django_nobroker.log import running_claim
-from tests.concurrency import scene
+from tests.concurrency.programs import scene
 from tests.support.sessions import end_own_session
 
 from . import parts

@@ -10,7 +10,7 @@ from django.apps import apps
 from django.conf import settings
 from django.db import connection
 
-from tests.concurrency import scene
+from tests.concurrency.programs import scene
 
 SET_TENANT = {"postgresql": "SET app.tenant = '{}'", "mysql": "SET @tenant = '{}'"}
 GET_TENANT = {"postgresql": "SELECT current_setting('app.tenant', true)", "mysql": "SELECT @tenant"}

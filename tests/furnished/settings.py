@@ -3,8 +3,8 @@
 import os
 from copy import deepcopy
 
-from tests.concurrency.settings import *  # noqa: F403
-from tests.concurrency.settings import DATABASES, INSTALLED_APPS
+from tests.concurrency.programs.settings import *  # noqa: F403
+from tests.concurrency.programs.settings import DATABASES, INSTALLED_APPS
 from tests.settings import DATABASE_ROUTERS
 
 PARTS = os.environ["FURNISHED_PARTS"].split(",")

@@ -11,7 +11,7 @@ from django.core.management import call_command
 from django.db import connection
 
 from django_nobroker.models import Attempt, Job
-from tests.concurrency.pooler import PGBOUNCER, start_pooler
+from tests.concurrency.programs.pooler import PGBOUNCER, start_pooler
 from tests.ordinary.base import WorkerTestCase
 from tests.support import sentry
 from tests.support.statements import execute

@@ -1,6 +1,6 @@
 """Settings of a project with a root logger, to which all recipes of the manual are added."""
 
-from tests.concurrency.settings import *  # noqa: F403
+from tests.concurrency.programs.settings import *  # noqa: F403
 from tests.docs.pages import page
 
 LOGGING = {

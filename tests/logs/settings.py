@@ -1,6 +1,6 @@
 """Settings of workers whose only log handler is a JobLogHandler on the root logger."""
 
-from tests.concurrency.settings import *  # noqa: F403
+from tests.concurrency.programs.settings import *  # noqa: F403
 
 LOGGING = {
     "version": 1,

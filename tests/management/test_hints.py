@@ -77,7 +77,7 @@ class HintTests(TestCase):
 class WorkerStartTests(TransactionTestCase):
     def output(self, **changes):
         env = environment() | {
-            "DJANGO_SETTINGS_MODULE": "tests.concurrency.settings",
+            "DJANGO_SETTINGS_MODULE": "tests.concurrency.programs.settings",
             "NOBROKER_TEST_CHANGES": json.dumps(changes),
         }
         return finish(spawn("-m", "django", "nobroker_work", "--burst", env=env))

@@ -13,7 +13,7 @@ from django_nobroker.models import Job
 from tests.support.processes import alone, environment, spawn
 from tests.support.work import eventually, states
 
-SETTINGS = "from tests.concurrency.settings import *\n"
+SETTINGS = "from tests.concurrency.programs.settings import *\n"
 WORKS = """
 import time
 

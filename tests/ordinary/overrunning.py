@@ -4,7 +4,7 @@ import os
 import time
 
 from django_nobroker import task
-from tests.concurrency.scene import mark
+from tests.concurrency.programs.scene import mark
 
 
 @task(takes_context=True, timeout=0.2, max_attempts=1)

@@ -4,7 +4,7 @@ import os
 
 import django
 
-from tests.concurrency.settings import *  # noqa: F403
+from tests.concurrency.programs.settings import *  # noqa: F403
 
 _backend = "django.core.mail.backends.filebased.EmailBackend"
 _directory = os.path.join(os.environ["NOBROKER_TEST_SCENE"], "mail")

@@ -12,7 +12,7 @@ from django_nobroker.sql import cancelling
 from django_nobroker.threaded_calls import call_on_threads
 from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.own.connection import Unreachable, WorkerConnection
-from tests.concurrency.proxy import Proxy
+from tests.concurrency.programs.proxy import Proxy
 from tests.support.elsewhere import Elsewhere
 from tests.support.statements import execute
 from tests.support.timeouts import pass_time

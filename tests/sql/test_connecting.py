@@ -10,7 +10,7 @@ from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import sql
 from django_nobroker.sql import connecting
-from tests.concurrency.proxy import Proxy
+from tests.concurrency.programs.proxy import Proxy
 from tests.support.work import DEADLINE
 
 SETTINGS = {

@@ -6,7 +6,7 @@ from django.db import connection
 
 from tests.concurrency.stage import ProcessTestCase
 
-ACT = "tests.concurrency.lasting:act"
+ACT = "tests.concurrency.programs.lasting:act"
 STARTED = "Ctrl-C stops it"
 
 

@@ -19,7 +19,7 @@ from tests.support.work import eventually, states, work
 
 FILES = {
     "settings": """
-from tests.concurrency.settings import *
+from tests.concurrency.programs.settings import *
 
 INSTALLED_APPS += ["site_app"]
 ROOT_URLCONF = "site_app.urls"

@@ -4,7 +4,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from unittest import skipUnless
 
-from tests.concurrency.proxy import Proxy
+from tests.concurrency.programs.proxy import Proxy
 from tests.support import citus
 
 from .base import free_ports, query

@@ -1,5 +1,5 @@
 """Stands for a module that needs a GPU, and so must be imported only by its own workers."""
 
-from tests.concurrency import scene
+from tests.concurrency.programs import scene
 
 scene.mark("broken", "the other app's tasks were imported")

@@ -19,7 +19,7 @@ from django_nobroker.worker.connections import query_timeout
 from django_nobroker.worker.connections.own.connection import Unreachable, WorkerConnection
 from django_nobroker.worker.connections.query_timeout import QueryTimeout, cut_overdue
 from django_nobroker.worker.connections.replacing import take_own
-from tests.concurrency.proxy import Proxy
+from tests.concurrency.programs.proxy import Proxy
 from tests.support.timeouts import pass_time
 from tests.support.work import DEADLINE, Quiet, eventually
 

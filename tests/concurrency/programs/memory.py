@@ -1,6 +1,6 @@
 """How much memory a worker takes: 8,000 small payloads, then 1,000 of 1 MB and 200 of 8 MB.
 
-    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.memory
+    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.programs.memory
 
 Prints the most that it had, which must stay below 300 MB. Needs Linux.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django_nobroker import Job
 
-from .stage import ProcessTestCase
+from ..stage import ProcessTestCase
 
 MEGABYTE = 1_000_000
 PAYLOADS = ((8000, 10), (1000, MEGABYTE), (200, 8 * MEGABYTE))

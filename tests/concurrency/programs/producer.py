@@ -1,4 +1,4 @@
-"""A process that enqueues: `python -m tests.concurrency.producer NAME COUNT [options]`.
+"""A process that enqueues: `python -m tests.concurrency.programs.producer NAME COUNT [options]`.
 
 Any error ends it with a traceback. Its last line says how many jobs it created.
 """

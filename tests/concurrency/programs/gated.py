@@ -1,7 +1,7 @@
 """The handlers and programs of the tests of gates.
 
-python -m tests.concurrency.gated sql         a worker that uses only the documented SQL
-python -m tests.concurrency.gated save COUNT  saves one object and enqueues its unique job
+python -m tests.concurrency.programs.gated sql         a worker that uses only the documented SQL
+python -m tests.concurrency.programs.gated save COUNT  saves one object and enqueues its unique job
 """
 
 import json

@@ -4,7 +4,7 @@ import os
 
 import django
 
-os.environ["DJANGO_SETTINGS_MODULE"] = "tests.concurrency.settings"
+os.environ["DJANGO_SETTINGS_MODULE"] = "tests.concurrency.programs.settings"
 django.setup()
 
 from django_nobroker.management.commands import nobroker_work  # noqa: E402, F401

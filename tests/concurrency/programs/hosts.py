@@ -1,6 +1,6 @@
 """Workers on three hosts and one database; for a minute one of them has no network.
 
-    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.hosts
+    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.programs.hosts
 
 The hosts are network namespaces, so this needs Linux, root and `ip`. Packets to and from the one
 that is cut off vanish: nobody tells it that its connections are dead. Prints what became of the
@@ -19,8 +19,8 @@ from unittest import skipUnless
 
 from django.db import connection
 
+from ..stage import ProcessTestCase
 from .proxy import Proxy
-from .stage import ProcessTestCase
 
 HOSTS = ("nobroker1", "nobroker2", "nobroker3")
 NETWORK = "10.213.77"

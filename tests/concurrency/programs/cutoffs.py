@@ -1,6 +1,6 @@
 """Atomic handlers that hang and are cut off: each effect is there once, and no lock is left.
 
-python3 runtests.py --database postgresql --parallel 1 tests.concurrency.cutoffs
+python3 runtests.py --database postgresql --parallel 1 tests.concurrency.programs.cutoffs
 """
 
 import itertools
@@ -13,8 +13,8 @@ from django_nobroker.models import Attempt
 from testproject.shop.models import OrderLine
 from tests.support.counters import create_counters
 
+from ..stage import ProcessTestCase
 from .hanging import KINDS
-from .stage import ProcessTestCase
 
 # One in five hangs at its first attempt, in one way or the other. There are fewer on SQLite, where
 # each of these keeps all others waiting for seven seconds.
@@ -38,7 +38,7 @@ class CutOffTests(ProcessTestCase):
             self.queue.enqueue({"line": line.pk, "kind": kind})
 
     def test_each_effect_is_there_once(self):
-        path = "tests.concurrency.hanging:count_and_hang_first"
+        path = "tests.concurrency.programs.hanging:count_and_hang_first"
         worker = self.start(
             "worker", "-m", "django", "nobroker_work", path, "-c", 8, "--processes", 2
         )

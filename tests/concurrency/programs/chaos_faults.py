@@ -15,9 +15,9 @@ from django_nobroker import Job, Queue
 from django_nobroker.worker.runtime.parent import ORPHANED_FOR
 from tests.support.roles import PLENTY, Role
 
+from ..stage import DEADLINE, PREFETCH, PREVIOUS
 from .chaos_account import Kill
 from .proxy import Proxy
-from .stage import DEADLINE, PREFETCH, PREVIOUS
 
 # The most seconds for which new sessions are refused.
 REFUSED_FOR = 2.0

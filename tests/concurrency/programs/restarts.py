@@ -1,7 +1,7 @@
 r"""A server that restarts again and again below the workers: each atomic effect is there once.
 
     RESTART="pg_ctlcluster 15 main restart -m immediate" \
-        python3 runtests.py --database postgresql --parallel 1 tests.concurrency.restarts
+        python3 runtests.py --database postgresql --parallel 1 tests.concurrency.programs.restarts
 
 RESTART is a command for the shell, and returns when the server is there again. Use a server that
 nobody else needs.
@@ -17,8 +17,8 @@ from django.db import Error, connection
 
 from django_nobroker import Job
 
-from . import test_exactly_once
-from .stage import QUICK
+from .. import test_exactly_once
+from ..stage import QUICK
 
 RESTART = os.environ.get("RESTART")
 

@@ -19,7 +19,7 @@ from django_nobroker.tasks.framework import task
 from . import scene
 from .importing import CALLS
 
-HERE = "tests.concurrency.chaos_jobs"
+HERE = "tests.concurrency.programs.chaos_jobs"
 NOBROKER = {
     "BACKOFF": {"base": 0.1, "max_delay": 1.0},
     "MAX_ATTEMPTS": 5,

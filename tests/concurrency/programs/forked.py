@@ -55,7 +55,7 @@ def run(args, env, log):
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True)
     # All of this is made again when it is next asked for.
-    for name in ("tests.settings", "tests.concurrency.settings"):
+    for name in ("tests.settings", "tests.concurrency.programs.settings"):
         del sys.modules[name]
     settings._wrapped = empty
     vars(connections).clear()

@@ -1,6 +1,6 @@
 """Prints what gates cost. Not part of the suite.
 
-python3 runtests.py --database postgresql tests.concurrency.gate_speed
+python3 runtests.py --database postgresql tests.concurrency.programs.gate_speed
 """
 
 import statistics

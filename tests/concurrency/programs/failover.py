@@ -1,6 +1,6 @@
 """How long a failover in a cloud stops a worker: old connections get no answer, new ones work.
 
-    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.failover
+    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.programs.failover
 
 Prints the seconds until the next job started, and until what had run meanwhile was settled. The
 connections have the options of the project alone: no keepalive, and no timeout for reading.
@@ -11,8 +11,8 @@ import time
 
 from django.db import connection
 
+from ..stage import ProcessTestCase
 from .proxy import Proxy
-from .stage import ProcessTestCase
 
 
 class FailoverTests(ProcessTestCase):

@@ -1,6 +1,6 @@
 """The long versions of the tests beside it, and their figures.
 
-    python runtests.py --database postgresql --parallel 1 tests.concurrency.soak
+    python runtests.py --database postgresql --parallel 1 tests.concurrency.programs.soak
 
 No run of the suite takes them: they need a quarter of an hour for each database.
 """
@@ -11,14 +11,7 @@ import time
 from django_nobroker import Job
 from django_nobroker.models import Attempt
 
-from . import (
-    stage,
-    test_contention,
-    test_crashes,
-    test_exactly_once,
-    test_load,
-    test_signals,
-)
+from .. import stage, test_contention, test_crashes, test_exactly_once, test_load, test_signals
 
 # Many times as much to do, on a machine that may be busy.
 stage.DEADLINE = 600.0

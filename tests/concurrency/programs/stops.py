@@ -1,6 +1,6 @@
 """Sixty SIGTERMs at random moments, the start included: a worker is always out in time, with 0.
 
-    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.stops
+    python3 runtests.py --database postgresql --parallel 1 tests.concurrency.programs.stops
 
 Half of the workers have two processes. Needs Linux.
 """
@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from .stage import ProcessTestCase, process_is_there
+from ..stage import ProcessTestCase, process_is_there
 
 STOPS = int(os.environ.get("STOPS", "60"))
 # Seconds that a stop may take on a busy machine. The handlers take 5 ms.

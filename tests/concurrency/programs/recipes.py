@@ -21,10 +21,10 @@ PROJECT = {
 from django.core.management import execute_from_command_line
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mysite.missing_development_settings")
 execute_from_command_line()""",
-    "mysite/settings.py": "from tests.concurrency.settings import *",
+    "mysite/settings.py": "from tests.concurrency.programs.settings import *",
     "mysite/wsgi.py": """import os
 from django.core.wsgi import get_wsgi_application
-from tests.concurrency.scene import mark
+from tests.concurrency.programs.scene import mark
 application = get_wsgi_application()
 mark("site", f"{os.getpid()} {os.getppid()}")""",
 }

@@ -1,4 +1,4 @@
-"""A worker with a fault: `python -m tests.concurrency.sabotage FAULT HANDLER [options]`."""
+"""A worker with a fault: `python -m tests.concurrency.programs.sabotage FAULT HANDLER`."""
 
 import itertools
 import sys
