@@ -102,14 +102,16 @@ class GuideTestCase(SimpleTestCase):
         """
         blocks = blocks_until(page(f"docs/how-to/{guide}.md"), until)
         modules = paste(change(blocks, changes or {}))
+        installation = page("docs/how-to/install.md").stages["Configure your project"]
         production = page("docs/how-to/deploy.md").stages["Production settings"]
-        own = f"INSTALLED_APPS += {['django_nobroker', *apps]!r}\n"
+        own = f"INSTALLED_APPS += {list(apps)!r}\n"
         # The tests' databases don't wait for the disk.
         own += "SILENCED_SYSTEM_CHECKS = ['nobroker.W004']\n"
         own += f"DATABASES = {{'default': {self.database!r}}}\n"
         layers = [
             {f"{app}.__init__": "" for app in apps},
             self._generated,
+            paste(block for block in installation if block.language == "python"),
             {"mysite.settings": own},
             paste(block for block in production if block.language == "python"),
             files or {},

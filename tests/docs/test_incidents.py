@@ -83,7 +83,8 @@ class IncidentGuideTests(Quiet, TestCase):
     def test_task_is_stopped_and_resumed_gradually(self):
         self.charge.enqueue_many([((), {})] * 5)
         self.newsletter.enqueue()
-        follow("Stop one task")
+        pause, _ = commands("Stop one task")
+        nobroker(*pause)
         self.assertEqual(self.leased(), ["newsletter"])
         follow("Resume it gradually")
         self.assertEqual(self.leased(), ["charge"] * 2)
@@ -91,12 +92,16 @@ class IncidentGuideTests(Quiet, TestCase):
         self.assertEqual(self.leased(), ["charge"] * 3)
 
     def test_jobs_that_expired_during_a_pause_are_retried(self):
-        expired = self.charge.using(expires=60).enqueue()
+        expired, earlier = self.charge.using(expires=60).enqueue_many([((), {})] * 2)
         self.queue.cancel(id=self.charge.enqueue().id)
-        Job.objects.filter(pk=expired.id).update(expires_at=Ahead(-1))
+        Job.objects.filter(pk__in=[expired.id, earlier.id]).update(expires_at=Ahead(-1))
         run_due()
-        self.assertEqual(Job.objects.filter(state="cancelled").count(), 2)
-        nobroker(*inline_command("Stop one task", TASK="shop.tasks.charge", TIME="2020-01-01"))
+        self.assertEqual(Job.objects.filter(state="cancelled").count(), 3)
+        pause = datetime(2027, 1, 1, 12, 30, tzinfo=timezone.get_current_timezone())
+        Job.objects.update(finished_at=pause)
+        Job.objects.filter(pk=earlier.id).update(finished_at=pause - timedelta(days=1))
+        _, retry = commands("Stop one task")
+        nobroker(*retry, stderr=StringIO())
         self.assertEqual(str(Job.objects.get(state="ready").pk), expired.id)
 
     def test_cancellation_in_the_admin_is_undone_without_the_running_job(self):

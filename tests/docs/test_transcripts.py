@@ -96,6 +96,9 @@ class TranscriptTests(Quiet, TestCase):
         with Batch(name="January newsletter") as batch:
             shop.newsletter.using(batch=batch).enqueue_many([((n,), {}) for n in range(3)])
         admit()
+        expired = Job.objects.filter(pk=shop.charge.enqueue(4714).id)
+        expired.cancel()
+        expired.update(error_class="django_nobroker.exceptions.JobExpired")
         schedule("nightly-report", task=shop.report, every=86400)
         worker = WorkerProcess.objects.using("default").create(identity="web1:71:a3f9", queues="*")
         Job.objects.exclude(leased_by="").update(leased_by=worker.identity)
@@ -104,7 +107,7 @@ class TranscriptTests(Quiet, TestCase):
         Job.objects.filter(state="done").update(**earlier, finished_at=Ahead(-40))
         # The guide selects these jobs by the time of their death.
         outage = datetime(2027, 1, 1, 12, 27, 25, tzinfo=timezone.get_current_timezone())
-        Job.objects.filter(state="dead").update(finished_at=outage)
+        Job.objects.filter(state__in=["dead", "cancelled"]).update(finished_at=outage)
 
     def transcript(self, block):
         """Run the commands of a block in a terminal, and confirm their questions."""
