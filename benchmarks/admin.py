@@ -14,7 +14,7 @@ import statistics
 import sys
 import time
 
-from . import environment, measuring, servers
+from .harness import environment, measuring, servers
 
 # A list reads and masks the tracebacks of its 50 jobs, and every page has the bar of counts.
 MOST_MILLISECONDS = 500.0
@@ -64,7 +64,7 @@ def parse():
 def set_up(database, name):
     """Make this process one of a project with the admin."""
     os.environ |= {
-        "DJANGO_SETTINGS_MODULE": "benchmarks.admin_settings",
+        "DJANGO_SETTINGS_MODULE": "benchmarks.harness.admin_settings",
         "BENCHMARK_DATABASE": database,
         "BENCHMARK_NAME": name,
         "BENCHMARK_APP": "django_nobroker",
@@ -80,7 +80,7 @@ def fill():
     from django.contrib.auth.models import User
     from django.core.management import call_command
 
-    from . import history
+    from .harness import history
 
     call_command("migrate", verbosity=0)
     User.objects.create_superuser("ann")
@@ -92,7 +92,7 @@ def measure(times):
     from django.contrib.auth.models import User
     from django.test import Client
 
-    from .pages import Walk
+    from .harness.pages import Walk
 
     client = Client()
     client.force_login(User.objects.get())

@@ -10,7 +10,7 @@ from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 
-from . import environment, projects, servers
+from .harness import environment, projects, servers
 
 JOBS = 5000
 

@@ -15,7 +15,8 @@ import time
 from functools import partial
 from io import StringIO
 
-from . import admin, environment, servers
+from . import admin
+from .harness import environment, servers
 
 # The API's answers to ten jobs. With 0, it hangs up.
 STATUSES = [503] * 7 + [402] * 2 + [0]
@@ -55,7 +56,7 @@ def fill(count):
 
     from django_nobroker.models import Job
 
-    from . import outage
+    from .harness import outage
 
     call_command("migrate", verbosity=0)
     outage.run(STATUSES)

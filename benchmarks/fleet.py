@@ -11,9 +11,9 @@ Thirty workers need a max_connections of 200.
 import sys
 import time
 
-from . import environment, measuring, projects, rounds, servers
-from .marks import Marks
-from .processes import Workers
+from .harness import environment, measuring, projects, rounds, servers
+from .harness.marks import Marks
+from .harness.processes import Workers
 
 QUEUES = ("django-nobroker-tasks", "procrastinate", "django-tasks-db")
 # Seconds until every worker has started, and knows how many others there are.
@@ -57,7 +57,7 @@ def measure(name, count):
         file.write_bytes(bytes((project.directory / "marks").stat().st_size))
         sent = Marks(file)
         program = contestant.one_slot_command()[2:]
-        command = [sys.executable, "-m", "benchmarks.fleet_worker", file, *program]
+        command = [sys.executable, "-m", "benchmarks.harness.fleet_worker", file, *program]
         with Workers([command] * count, stop=contestant.stop) as workers:
             workers.until(lambda: sessions(project) > count, measuring.PATIENCE, every=0.1)
             time.sleep(ACQUAINTED)

@@ -9,7 +9,8 @@ listens was ended by the server, and after a burst of 1,000 jobs.
 
 import time
 
-from . import contestants, environment, measuring, projects, rounds, servers
+from . import contestants
+from .harness import environment, measuring, projects, rounds, servers
 
 BURST = 1000
 LISTENER = """

@@ -22,9 +22,10 @@ from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 
-from . import contestants, environment, machine, measuring, projects, rounds, servers
-from .marks import Marks
-from .processes import ROOT, Workers
+from . import contestants
+from .harness import environment, machine, measuring, projects, rounds, servers
+from .harness.marks import Marks
+from .harness.processes import ROOT, Workers
 
 OURS, PREVIOUS = "django-nobroker", "django-nobroker, previous"
 # A command without a number of processes is started once for each worker.

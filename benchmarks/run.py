@@ -15,8 +15,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import contestants, environment, machine, measuring, rounds, servers, summary
-from .processes import ROOT
+from . import contestants, summary
+from .harness import environment, machine, measuring, rounds, servers
+from .harness.processes import ROOT
 
 # Seconds after which a contestant has failed.
 LIMIT = 900

@@ -18,13 +18,14 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from . import contestants, environment, machine, measuring, projects, rounds, servers
+from . import contestants
 from .calling import cases
 from .calling.api import PORT, SlowAPI
 from .calling.site import Site
 from .handlers.proxy import delayed
-from .marks import Marks
-from .processes import Workers, cpu_seconds_of_server
+from .harness import environment, machine, measuring, projects, rounds, servers
+from .harness.marks import Marks
+from .harness.processes import Workers, cpu_seconds_of_server
 
 OURS = "django-nobroker"
 UNSHARED = "django-nobroker, not shared"

@@ -16,8 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from . import contestants, environment, measuring, projects, rounds, servers
-from .marks import Marks
+from . import contestants
+from .harness import environment, measuring, projects, rounds, servers
+from .harness.marks import Marks
 
 # Jobs that wait, so that the worker never lacks work and the queue never grows.
 BACKLOG = 5_000

@@ -11,7 +11,8 @@ import argparse
 import json
 from pathlib import Path
 
-from . import chart, contestants, rounds, servers
+from . import contestants
+from .harness import chart, rounds, servers
 
 RESULTS = Path(__file__).resolve().parent / "results"
 PAGE, CHART = RESULTS / "README.md", RESULTS / "benchmarks.svg"

@@ -9,7 +9,8 @@ contestant's file names beside them, in every round. The fastest belong in its f
 
 import copy
 
-from . import contestants, environment, measuring, projects, rounds, servers
+from . import contestants
+from .harness import environment, measuring, projects, rounds, servers
 
 
 def main():

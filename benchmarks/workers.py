@@ -10,7 +10,7 @@ nothing lost a race, or asked once more than there was to be had.
 
 import time
 
-from . import environment, measuring, projects, rounds
+from .harness import environment, measuring, projects, rounds
 
 
 def main():

@@ -12,7 +12,7 @@ import multiprocessing
 import os
 import time
 
-from . import environment, measuring, projects, rounds
+from .harness import environment, measuring, projects, rounds
 
 # Seconds for all the writers to connect, before they are let go.
 CONNECT = 30

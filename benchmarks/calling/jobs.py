@@ -11,7 +11,7 @@ from django.contrib.auth import get_user_model
 from django.db import connection
 from django.db.models.expressions import RawSQL
 
-from benchmarks import marks
+from benchmarks.harness import marks
 
 from . import cases
 from .api import PORT

@@ -14,7 +14,7 @@ import uvloop
 from django.conf import settings
 from django.core.management import call_command, execute_from_command_line
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 from . import jobs
 

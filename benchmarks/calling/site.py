@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 PROGRESS = """SELECT (SELECT count(*) FROM auth_user WHERE first_name <> ''), count(*) - 1
 FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"""

@@ -7,8 +7,8 @@ import importlib
 import os
 from dataclasses import dataclass, replace
 
-from benchmarks import servers
-from benchmarks.servers import MYSQL, POSTGRESQL, RABBITMQ, REDIS, SQLITE
+from benchmarks.harness import servers
+from benchmarks.harness.servers import MYSQL, POSTGRESQL, RABBITMQ, REDIS, SQLITE
 
 NOBROKER = "django-nobroker"
 
@@ -41,7 +41,7 @@ class Entry:
         found |= servers.broker_variables(self.database, name)
         if self.app:
             found |= {
-                "DJANGO_SETTINGS_MODULE": "benchmarks.settings",
+                "DJANGO_SETTINGS_MODULE": "benchmarks.harness.settings",
                 "BENCHMARK_APP": self.app,
                 "BENCHMARK_BACKEND": self.backend,
                 "BENCHMARK_CELERY": self.celery_app,

@@ -8,8 +8,9 @@ Started by benchmarks.run, which makes the database and drops it.
 import argparse
 import json
 
-from benchmarks import contestants, environment, measuring
-from benchmarks.marks import Marks
+from benchmarks import contestants
+from benchmarks.harness import environment, measuring
+from benchmarks.harness.marks import Marks
 
 
 def main():

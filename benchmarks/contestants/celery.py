@@ -9,7 +9,7 @@ import sys
 import celery
 import redis
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 from . import contract, work
 

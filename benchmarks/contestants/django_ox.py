@@ -3,7 +3,7 @@
 from django_ox.bulk import enqueue_many
 from django_ox.models import OxTask
 
-from benchmarks.servers import SQLITE
+from benchmarks.harness.servers import SQLITE
 
 from . import tasks
 

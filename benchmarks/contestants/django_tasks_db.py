@@ -3,7 +3,7 @@
 from django.db import transaction
 from django_tasks_db.models import DBTaskResult
 
-from benchmarks.servers import SQLITE
+from benchmarks.harness.servers import SQLITE
 
 from . import tasks
 

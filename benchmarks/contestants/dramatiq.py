@@ -6,7 +6,7 @@ import sys
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 from . import contract, work
 

@@ -10,7 +10,7 @@ import asyncpg
 import uvloop
 from pgqueuer import AsyncpgDriver, AsyncpgPoolDriver, PgQueuer, Queries, run
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 from . import contract, work
 

@@ -6,7 +6,7 @@ import sys
 
 import procrastinate
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 from . import contract, work
 

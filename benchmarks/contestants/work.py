@@ -2,7 +2,7 @@
 
 import time
 
-from benchmarks import marks
+from benchmarks.harness import marks
 
 _here = marks.here()
 

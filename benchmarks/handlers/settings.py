@@ -2,8 +2,8 @@
 
 import os
 
-from benchmarks import servers
-from benchmarks.settings import *  # noqa: F403
+from benchmarks.harness import servers
+from benchmarks.harness.settings import *  # noqa: F403
 
 INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]  # noqa: F405
 NOBROKER = {}

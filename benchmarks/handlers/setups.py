@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from benchmarks.servers import POSTGRESQL, RABBITMQ, REDIS
+from benchmarks.harness.servers import POSTGRESQL, RABBITMQ, REDIS
 
 # What a set-up is tuned for. Each is compared with the others that have the same aim.
 FEWEST_REPEATS = "Fewest repeats"

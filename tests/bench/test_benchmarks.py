@@ -19,7 +19,8 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import chart, contestants, measuring, realistic, rounds, servers, summary
+from benchmarks import contestants, realistic, summary
+from benchmarks.harness import chart, measuring, rounds, servers
 from tests import settings
 from tests.docs.pages import Page
 
@@ -237,8 +238,7 @@ class ReadmeTests(SimpleTestCase):
                 with self.subTest(argv), mock.patch.object(sys, "argv", argv):
                     import_module(f"benchmarks.{program}").parse()
         has_main = {path.stem for path in FOLDER.glob("*.py") if "def main()" in path.read_text()}
-        # Started by the programs, not by people.
-        self.assertEqual(programs, has_main - {"counting_worker", "fleet_worker"})
+        self.assertEqual(programs, has_main)
 
     def test_links_resolve(self):
         for link in self.page.links:

@@ -12,8 +12,9 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import ordinary, realistic, rounds, slow_calls, summary
+from benchmarks import ordinary, realistic, slow_calls, summary
 from benchmarks.handlers.setups import SETUPS
+from benchmarks.harness import rounds
 
 OURS = "django-nobroker"
 

@@ -221,7 +221,7 @@ def _delete_queue(kind, name):
 
 
 def _make_file(kind):
-    parent = Path(env("NOBROKER_BENCHMARK_DIR") or Path(__file__).resolve().parent / "var")
+    parent = Path(env("NOBROKER_BENCHMARK_DIR") or Path(__file__).resolve().parents[1] / "var")
     parent.mkdir(parents=True, exist_ok=True)
     return str(Path(tempfile.mkdtemp(dir=parent)) / "benchmark.sqlite3")
 

@@ -15,7 +15,7 @@ BENCHMARK_LOGGING   "default" leaves the logging as a new project has it
 import json
 import os
 
-from benchmarks import servers
+from benchmarks.harness import servers
 
 env = os.environ.get
 

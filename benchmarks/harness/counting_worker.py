@@ -1,6 +1,6 @@
 """A worker that counts the statements it sends, by what they are for.
 
-    python -m benchmarks.counting_worker FILE [options of nobroker_work]
+    python -m benchmarks.harness.counting_worker FILE [options of nobroker_work]
 
 FILE is written when the worker ends: JSON, {purpose: [statements, of which found nothing, rows,
 most rows of one]}. The rows are those that the driver tells of, which psycopg does for every

@@ -11,7 +11,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import contestants, environment, servers
+from benchmarks import contestants
+
+from . import environment, servers
 from .marks import Marks
 from .processes import Workers
 
@@ -87,7 +89,7 @@ class Counting(Workers):
     """Workers that, once their block has ended, have counted what they sent."""
 
     def __init__(self, files, options, settings):
-        program = [sys.executable, "-m", "benchmarks.counting_worker"]
+        program = [sys.executable, "-m", "benchmarks.harness.counting_worker"]
         variables = {"BENCHMARK_NOBROKER": json.dumps(settings)} if settings else {}
         super().__init__([[*program, file, "-v", "0", *options] for file in files], **variables)
         self._files = files

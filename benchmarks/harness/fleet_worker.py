@@ -1,6 +1,6 @@
 """Runs the worker of any queue, and counts the statements that it sends through psycopg.
 
-python -m benchmarks.fleet_worker FILE MODULE [arguments]
+python -m benchmarks.harness.fleet_worker FILE MODULE [arguments]
 """
 
 import runpy

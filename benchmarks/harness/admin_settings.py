@@ -1,6 +1,6 @@
 """Settings of a project with the admin, beside what every contestant has in `settings`."""
 
-from benchmarks.settings import *  # noqa: F403
+from benchmarks.harness.settings import *  # noqa: F403
 
 INSTALLED_APPS = [
     "django.contrib.admin",
@@ -29,6 +29,6 @@ TEMPLATES = [
         },
     },
 ]
-ROOT_URLCONF = "benchmarks.admin_urls"
+ROOT_URLCONF = "benchmarks.harness.admin_urls"
 STATIC_URL = "/static/"
 ALLOWED_HOSTS = ["testserver"]

@@ -1,0 +1,1 @@
+"""What the benchmarks share: servers, projects, workers, data and arithmetic."""
