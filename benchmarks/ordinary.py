@@ -25,7 +25,7 @@ from pathlib import Path
 from . import contestants
 from .harness import environment, machine, measuring, projects, rounds, servers
 from .harness.marks import Marks
-from .harness.processes import ROOT, Workers
+from .harness.processes import ROOT, Workers, nanoseconds_of
 
 OURS, PREVIOUS = "django-nobroker", "django-nobroker, previous"
 # A command without a number of processes is started once for each worker.
@@ -202,7 +202,7 @@ class Meter:
         for pid in self._sessions() - self._producers:
             # A session may just have ended.
             with suppress(FileNotFoundError):
-                self._nanoseconds[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+                self._nanoseconds[pid] = nanoseconds_of(pid)
         server = [sum(self._nanoseconds.values()) / 1e6] if self._kind in SESSIONS else []
         return [*server, 1000 * self._workers.cpu_seconds()]
 

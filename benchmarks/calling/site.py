@@ -1,8 +1,7 @@
 """The site that shares the server with a worker, and watches the jobs' progress."""
 
-from pathlib import Path
-
 from benchmarks.harness import servers
+from benchmarks.harness.processes import nanoseconds_of
 
 PROGRESS = """SELECT (SELECT count(*) FROM auth_user WHERE first_name <> ''), count(*) - 1
 FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"""
@@ -37,5 +36,4 @@ class Site:
 
 
 def _cpu_seconds(connection):
-    nanoseconds = Path(f"/proc/{connection.info.backend_pid}/schedstat").read_text().split()[0]
-    return int(nanoseconds) / 1e9
+    return nanoseconds_of(connection.info.backend_pid) / 1e9

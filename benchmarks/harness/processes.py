@@ -131,6 +131,12 @@ def cpu_seconds_of_server(pid):
     return seconds
 
 
+def nanoseconds_of(pid):
+    """Return the exact CPU time of one thread, or of a process that has no others."""
+    with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:
+        return int(file.read(100).split()[0])
+
+
 def _cpu_seconds(process):
     fields = (process / "stat").read_text().rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")

@@ -4,7 +4,8 @@ Addresses are read from the variables that the tests read: POSTGRES_HOST, _PORT,
 and MYSQL_HOST, _PORT, _USER, _PASSWORD. REDIS_HOST, REDIS_PORT and REDIS_DB name the Redis
 database, which has to be empty. On the server at RABBITMQ_HOST, _PORT, _USER, _PASSWORD, each run
 uses a queue of its own. NOBROKER_BENCHMARK_DIR is where SQLite files are made, instead of
-benchmarks/var; a directory in memory would measure something else.
+benchmarks/var; a directory in memory would measure something else. NOBROKER_BENCHMARK_PREFIX begins
+the names of databases.
 """
 
 import contextlib
@@ -130,16 +131,19 @@ def fresh(kind):
         drop(kind, name)
 
 
-def analyze(kind, name):
-    """Bring the planner's statistics up to date: no contestant is to suffer from a new table."""
+def analyze(kind, name, tables=()):
+    """Bring the planner's statistics up to date: no contestant is to suffer from a new table.
+
+    Naming the `tables` saves time on PostgreSQL, which then skips its catalogs.
+    """
     if kind == POSTGRESQL:
         with _connected(kind, name) as connection:
-            connection.execute("VACUUM (ANALYZE)")
+            connection.execute(f"VACUUM (ANALYZE) {', '.join(tables)}")
     elif kind == MYSQL:
         with _connected(kind, name) as connection, connection.cursor() as cursor:
             cursor.execute("SHOW TABLES")
-            tables = ", ".join(f"`{table}`" for (table,) in cursor.fetchall())
-            cursor.execute(f"ANALYZE TABLE {tables}")
+            names = ", ".join(f"`{table}`" for (table,) in cursor.fetchall())
+            cursor.execute(f"ANALYZE TABLE {names}")
 
 
 def version(kind):
@@ -197,7 +201,7 @@ def _connected(kind, name=None):
 
 
 def _new_name(kind):
-    return f"nobroker_benchmark_{secrets.token_hex(4)}"
+    return f"{env('NOBROKER_BENCHMARK_PREFIX', 'nobroker_benchmark')}_{secrets.token_hex(4)}"
 
 
 def _create(kind):
