@@ -61,10 +61,10 @@ def parse():
     return parser.parse_args()
 
 
-def set_up(database, name):
+def set_up(database, name, settings="benchmarks.harness.admin_settings"):
     """Make this process one of a project with the admin."""
     os.environ |= {
-        "DJANGO_SETTINGS_MODULE": "benchmarks.harness.admin_settings",
+        "DJANGO_SETTINGS_MODULE": settings,
         "BENCHMARK_DATABASE": database,
         "BENCHMARK_NAME": name,
         "BENCHMARK_APP": "django_nobroker",

@@ -21,6 +21,9 @@ app.conf.update(
     worker_prefetch_multiplier=100,
     worker_send_task_events=False,
 )
+# Chords need results.
+if os.environ.get("BENCHMARK_RESULTS"):
+    app.conf.update(result_backend=servers.redis_url(), task_ignore_result=False)
 ON_RABBITMQ = os.environ.get("BENCHMARK_BROKER") == servers.RABBITMQ
 if ON_RABBITMQ:
     app.conf.update(
@@ -89,6 +92,13 @@ class Contestant(contract.Contestant):
 
     def send_stamp(self, number):
         stamp.delay(number)
+
+    def enqueue_chain(self, links):
+        celery.chain(noop.si(number) for number in range(links)).delay()
+
+    def enqueue_batches(self, count, members):
+        for _ in range(count):
+            celery.chord([noop.si(number) for number in range(members)], noop.si(members)).delay()
 
     def worker_command(self):
         command = [sys.executable, "-m", "celery", "-A", __name__]

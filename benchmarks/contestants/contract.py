@@ -66,6 +66,14 @@ class Contestant:
         """Enqueue a job that calls `work.slow()` for each number, in one commit."""
         raise NotImplementedError
 
+    def enqueue_chain(self, links):
+        """Enqueue so many no-ops that each wait for the one before."""
+        raise NotImplementedError
+
+    def enqueue_batches(self, count, members):
+        """Enqueue so many batches of no-ops, each with one more that waits for its members."""
+        raise NotImplementedError
+
     def worker_command(self):
         """Return the command that runs a worker."""
         raise NotImplementedError
