@@ -22,9 +22,10 @@ from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 
-from . import contestants, environment, machine, measuring, projects, rounds, servers
-from .marks import Marks
-from .processes import ROOT, Workers
+from . import contestants
+from .harness import environment, machine, measuring, projects, rounds, servers
+from .harness.marks import Marks
+from .harness.processes import ROOT, Workers, nanoseconds_of
 
 OURS, PREVIOUS = "django-nobroker", "django-nobroker, previous"
 # A command without a number of processes is started once for each worker.
@@ -201,7 +202,7 @@ class Meter:
         for pid in self._sessions() - self._producers:
             # A session may just have ended.
             with suppress(FileNotFoundError):
-                self._nanoseconds[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+                self._nanoseconds[pid] = nanoseconds_of(pid)
         server = [sum(self._nanoseconds.values()) / 1e6] if self._kind in SESSIONS else []
         return [*server, 1000 * self._workers.cpu_seconds()]
 

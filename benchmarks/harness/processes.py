@@ -8,7 +8,7 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 # Seconds that a worker is given to end by itself.
 GRACE = 15.0
 
@@ -129,6 +129,12 @@ def cpu_seconds_of_server(pid):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             seconds += _cpu_seconds(Path(f"/proc/{child}"))
     return seconds
+
+
+def nanoseconds_of(pid):
+    """Return the exact CPU time of one thread, or of a process that has no others."""
+    with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:
+        return int(file.read(100).split()[0])
 
 
 def _cpu_seconds(process):
