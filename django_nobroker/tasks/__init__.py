@@ -14,6 +14,7 @@ import sysconfig
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import lru_cache
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
@@ -247,6 +248,7 @@ def _wraps(wrapper: Callable[..., Any], function: Callable[..., Any]) -> bool:
     return inspect.unwrap(wrapper, stop=lambda inner: inner is function) is function
 
 
+@lru_cache(maxsize=256)
 def _is_standard(package: str) -> bool:
     """Return whether a top-level package is part of the standard library, by its location."""
     try:

@@ -14,6 +14,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
+from itertools import groupby
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 
@@ -329,10 +330,22 @@ def _enqueue_each(
     if options.job_id in keys:
         raise QueueError(_SHARED_KEY)
 
+    connection, keyless = connections[alias], replace(options, job_id=None)
+    stored = [checked_key(key, "job_id") for key in keys]
+
+    def write_part(part: slice, are_free: bool) -> list[Job]:
+        together = partial(write, texts[part], keyless)
+        if are_free and (jobs := job_ids.insert_free(connection, together, stored[part])):
+            return jobs
+        pairs = zip(texts[part], keys[part], strict=True)
+        return [write([text], replace(options, job_id=key))[0] for text, key in pairs]
+
     def write_all() -> list[Job]:
+        jobs: list[Job] = []
         with transaction.atomic(using=alias):
-            pairs = zip(texts, keys, strict=True)
-            return [write([text], replace(options, job_id=key))[0] for text, key in pairs]
+            for are_free, run in groupby(job_ids.are_free(connection, options.queue, stored)):
+                jobs += write_part(slice(len(jobs), len(jobs) + len(list(run))), are_free)
+        return jobs
 
     return retry_on_conflict(alias, write_all)
 

@@ -7,12 +7,12 @@ But a job that will never start gives up its key, and the key of other work is r
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django.db import DatabaseError, transaction
+from django.db import DatabaseError, IntegrityError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import sql
@@ -22,13 +22,16 @@ from ..models import Job, State
 from ..sql.rows import instance
 from ..sql.times import database_time
 from ..values import names
+from ..values.chunks import chunked
 from .conflicts import retry_on_conflict
-from .moves import REPLACED
+from .moves import REPLACED, SET_KEY
 from .placeholders import Placeholders
 
 logger = logging.getLogger("django_nobroker")
 
 MAX_TRIES = 5
+# Keys per query.
+CHUNK = 500
 # A merged duplicate is cancelled too, but another job does its work.
 _NEVER_STARTED = {"started_at": None, "leased_by": "", "attempts": 0, "merged_into": None}
 
@@ -60,6 +63,35 @@ def insert(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str, *, is_o
         unseen = {"id": None, "queue": queue, "job_id": key, "created": False}
         return instance(connection.alias, unseen)
     raise QueueError(f"The job_id is being reused concurrently in queue {queue}. Try again.")
+
+
+def are_free(connection: BaseDatabaseWrapper, queue: str, keys: Sequence[str | None]) -> list[bool]:
+    """Return for each key whether `insert_free` may use it: no job and no earlier key has it."""
+    dialect = sql.dialect(connection)
+    if dialect.locks_taken_keys:
+        return [False] * len(keys)
+    dialect.take_write_lock(connection)
+    used = Job.objects.using(connection.alias).filter(queue=queue).values_list("job_id", flat=True)
+    taken = {key for some in chunked(list(keys), CHUNK) for key in used.filter(job_id__in=some)}
+    free = []
+    for key in keys:
+        free.append(key not in taken)
+        taken.add(key)
+    return free
+
+
+def insert_free(
+    connection: BaseDatabaseWrapper, write: Callable[[], list[Job]], keys: Sequence[str | None]
+) -> list[Job]:
+    """Write jobs together, and give them these keys. Write none if a key has just been taken."""
+    with suppress(IntegrityError), transaction.atomic(using=connection.alias):
+        jobs = write()
+        for job, key in zip(jobs, keys, strict=True):
+            job.job_id = key
+        rows = [(job.id, job.fence, job.job_id) for job in jobs]
+        sql.dialect(connection).move(connection, SET_KEY, rows)
+        return jobs
+    return []
 
 
 def _attempt(connection: BaseDatabaseWrapper, write: Callable[[], Job | None]) -> Job | None:

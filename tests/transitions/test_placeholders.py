@@ -2,7 +2,7 @@
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest import skipUnless
+from unittest import mock, skipIf, skipUnless
 
 from django.contrib.auth.models import Permission, User
 from django.db import connection
@@ -11,6 +11,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
 from django_nobroker.tasks import SUPPORTED
+from django_nobroker.transitions import job_ids
 from tests.support.commands import as_json
 from tests.support.dialects import needs_own_sql
 
@@ -52,6 +53,28 @@ class JobIdTests(TestCase):
         self.assertEqual(stored("job_id"), ["digest:2", "digest:1", "digest:3"])
         self.assertEqual([result.id == second.id for result in results], [False, True, False])
         self.assertEqual(batch.progress().total, 3)
+
+    def test_enqueue_many_keeps_the_order_around_taken_and_repeated_keys(self):
+        digest.enqueue(3)
+        results = digest.enqueue_many([([n], {}) for n in (1, 2, 3, 4, 5, 1, 6)])
+        keys = dict(Job.objects.values_list("pk", "job_id"))
+        self.assertEqual("".join(keys[int(result.id)][-1] for result in results), "1234516")
+        self.assertEqual(stored("job_id"), [f"digest:{n}" for n in "312456"])
+
+    def test_enqueue_many_returns_a_job_that_took_a_key_since_it_looked(self):
+        second = digest.enqueue(2)
+        with mock.patch.object(job_ids, "are_free", return_value=[True] * 3), Batch() as batch:
+            results = digest.using(batch=batch).enqueue_many(USERS)
+        self.assertEqual(stored("job_id"), ["digest:2", "digest:1", "digest:3"])
+        self.assertEqual((results[1].id, batch.progress().total), (second.id, 3))
+
+    @needs_own_sql
+    @skipIf(connection.vendor == "mysql", "MySQL inserts each key under a lock of its own")
+    def test_free_keys_take_no_statement_for_each_job(self):
+        with CaptureQueriesContext(connection) as queries:
+            digest.enqueue_many([([n], {}) for n in range(100)])
+        self.assertLess(len(queries), 20)
+        self.assertEqual(stored("job_id"), [f"digest:{n}" for n in range(100)])
 
     def test_command_counts_only_the_new_jobs_of_a_file(self):
         digest.enqueue(2)
@@ -125,7 +148,7 @@ class SubjectTests(TestCase):
                 getattr(mail.using(subject="user:{userid}"), enqueue)(1)
 
     def test_other_braces_stay_text(self):
-        texts = ['{"a": 1}', "{3F2504E0-4F89-11D3-9A0C-0305E82C3301}", "{{user_id}}"]
+        texts = ["search:{}", '{"a": 1}', "{3F2504E0-4F89-11D3-9A0C-0305E82C3301}", "{{user_id}}"]
         for subject in (*texts, Permission(pk="{x}")):
             mail.using(subject=subject).enqueue(1)
         self.assertEqual(stored("subject"), [*texts, "auth.permission:{x}"])
