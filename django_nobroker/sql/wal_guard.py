@@ -30,6 +30,10 @@ SETS_MODE = re.compile(r"\s*PRAGMA\s+\S*(journal|locking)_mode\s*[=(]", re.IGNOR
 
 # Unlocked descriptors. Closing one would drop the process's POSIX locks on its file.
 _spare: deque[int] = deque()
+# With this many of them, only the files that were configured at the start are guarded. Jobs that
+# open a file for each customer would otherwise use up the process's descriptors.
+MOST_SPARE = 64
+_configured: set[str] = set()
 
 if sys.platform == "linux":
     import fcntl
@@ -41,6 +45,7 @@ if sys.platform == "linux":
 def guard_connections() -> None:
     """Guard this thread's open SQLite connections, and all that the process opens later."""
     if sys.platform == "linux":
+        _configured.update(str(one["NAME"]) for one in connections.settings.values())
         connection_created.connect(_guard)
         for connection in connections.all(initialized_only=True):
             _guard(connection)
@@ -68,7 +73,8 @@ class WalGuard:
 
     def lock(self) -> None:
         """Take the locks, if the file and its file system allow that."""
-        if self._unlocks:
+        is_configured = str(self._connection.settings_dict["NAME"]) in _configured
+        if self._unlocks or not (is_configured or len(_spare) < MOST_SPARE):
             return
         try:
             if path := _shared_wal_path(self._connection.connection):

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from unittest import skipUnless
+from unittest import mock, skipUnless
 
 from django.db.backends.signals import connection_created
 from django.db.utils import ConnectionHandler
@@ -56,6 +56,21 @@ class WalGuardTests(Quiet, TransactionTestCase):
     def test_wal_survives_a_backup_in_each_session(self):
         self.assert_wal_survives_a_backup()
         self.connection.close()
+        self.assert_wal_survives_a_backup()
+
+    def test_many_files_use_few_descriptors_and_a_configured_one_stays_guarded(self):
+        site, before = self.path, len(os.listdir("/proc/self/fd"))
+        self.enterContext(mock.patch.object(wal_guard, "MOST_SPARE", len(wal_guard._spare) + 4))
+        self.enterContext(mock.patch.object(wal_guard, "_configured", {str(site)}))
+        self.connection.close()
+        for number in range(30):
+            self.path = site.with_name(f"customer{number}")
+            self.connection = self.connect("PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF")
+            self.execute("CREATE TABLE t (n)")
+            self.connection.close()
+        self.assertLess(len(os.listdir("/proc/self/fd")) - before, 20)
+        self.path = site
+        self.connection = self.connect("PRAGMA journal_mode=WAL")
         self.assert_wal_survives_a_backup()
 
     def test_last_connection_merges_the_wal(self):
