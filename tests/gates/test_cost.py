@@ -1,13 +1,15 @@
 """How many statements a round takes. Unlike times, these counts are the same on every machine."""
 
+import json
 from unittest import mock, skipUnless
 
 from django.db import connection
-from django.test import TestCase, TransactionTestCase, tag
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Limit, Queue, sql
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Ticket
+from django_nobroker.transitions import settle
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
 from django_nobroker.transitions.gates.gatekeeper import WorkerGatekeeper
 from django_nobroker.transitions.gates.timer import WorkerTimer
@@ -49,6 +51,22 @@ class RoundTests(Fast, TestCase):
     def test_dependant(self):
         self.queue.enqueue("child", after=self.queue.enqueue("parent"))
         self.assert_round_takes(12)
+
+    @override_settings(NOBROKER={"KEEP_DONE": 0})
+    def test_long_results_of_deleted_jobs_share_no_statement(self):
+        def note(execute, statement, params, *args):
+            sizes.append(len(str(params)))
+            return execute(statement, params, *args)
+
+        parents, sizes = Queue().enqueue_many(range(3)), []
+        child = Queue().enqueue("child", after=parents)
+        for job in Queue().lease(3):
+            text = json.dumps(str(job.payload) * 5000)
+            settle.apply_one("default", settle.acked(job, text, forget=True))
+        with connection.execute_wrapper(note):
+            run_round("default")
+        self.assertLess(max(sizes), 10_000)
+        self.assertEqual([len(one.result) for one in child.dependencies()], [5000] * 3)
 
 
 @tag("exhaustive", "locks")

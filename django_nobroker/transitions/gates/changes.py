@@ -26,6 +26,8 @@ COLUMNS = (
 )
 # A round reads about this many member tickets at most.
 MAX_MEMBERS = 1000
+# A longer result is stored on only one of its job's tickets.
+SMALL_RESULT = 1000
 # When to return to a job that another transaction has locked.
 RETRY_AFTER = timedelta(seconds=0.05)
 # Seconds allowed for the round trip that reads the database's clock.
@@ -244,7 +246,11 @@ class Changes:
 
     def set_result(self, ticket: Ticket, result: sql.JobResult | str | None) -> None:
         """Store a member's result."""
-        self._updated[ticket.id]["result"] = result
+        if isinstance(result, str) and len(result) > SMALL_RESULT:
+            # By itself, because MySQL limits the size of a statement.
+            self.tickets.filter(pk=ticket.id).update(result=result)
+        else:
+            self._updated[ticket.id]["result"] = result
 
     def delete(self, ticket: Ticket) -> None:
         """Delete a ticket."""

@@ -13,7 +13,7 @@ from ...models.tickets import BATCH_PREFIX
 from ...sql import JobResult, Line
 from ...values.chunks import chunked
 from . import joining, reservations
-from .changes import RETRY_AFTER, Changes, Entry
+from .changes import RETRY_AFTER, SMALL_RESULT, Changes, Entry
 
 if TYPE_CHECKING:
     from .tracking import Tracker
@@ -24,8 +24,6 @@ PENDING, DONE = Ticket.State.PENDING, Ticket.State.DONE
 DEAD, CANCELLED = Ticket.State.DEAD, Ticket.State.CANCELLED
 # How long the ticket of a member outlives its job, at least.
 KEEP_MEMBERS = timedelta(days=1)
-# A longer result is stored on only one of its job's tickets.
-SMALL = 1000
 # Gates per query.
 CHUNK = 500
 
@@ -60,7 +58,7 @@ class Members:
         self, entry: Entry, events: list[Ticket], tickets: list[Ticket], *, is_stored: bool
     ) -> None:
         whole: JobResult | str = JobResult()
-        small: JobResult | str | None = JobResult(longest=SMALL)
+        small: JobResult | str | None = JobResult(longest=SMALL_RESULT)
         if entry.state is None:
             # Not only the last event: that of an operator's delete has no result.
             ids = [event.id for event in events if event.state == DONE]
@@ -68,7 +66,7 @@ class Members:
             results = stored.values_list("result", flat=True)
             if (text := next(iter(results), None)) is None:
                 return
-            whole, small = text, text if len(text) <= SMALL else None
+            whole, small = text, text if len(text) <= SMALL_RESULT else None
         for ticket in tickets:
             self.changes.set_result(ticket, small if is_stored else whole)
             is_stored = True
