@@ -5,11 +5,12 @@ from unittest import mock
 from django.db.models.signals import post_delete, pre_delete
 from django.test import TestCase
 
-from django_nobroker import Job, Queue, QueueError, log
+from django_nobroker import Job, Queue, QueueError, log, transitions
 from django_nobroker.db.clock import Now
-from django_nobroker.models import Attempt, AttemptLog, DeadLetter
+from django_nobroker.models import Attempt, AttemptLog, DeadLetter, Ticket
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import operate
+from django_nobroker.transitions.gates import reservations
 from tests.support.commands import dead
 from tests.support.work import Quiet, fresh, states
 
@@ -72,6 +73,32 @@ class DeleteTests(Quiet, TestCase):
         self.addCleanup(post_delete.disconnect, receiver, sender=Job)
         self.assertEqual(Job.objects.get(pk=job.pk).delete(), (1, {"nobroker.Job": 1}))
         receiver.assert_called_once()
+
+    def test_dead_letter_is_the_sender_of_its_own_signals(self):
+        job, receiver = dead(), mock.Mock()
+        post_delete.connect(receiver, sender=DeadLetter)
+        self.addCleanup(post_delete.disconnect, receiver, sender=DeadLetter)
+        DeadLetter.objects.get(pk=job.pk).delete()
+        receiver.assert_called_once()
+
+    def test_cleanup_waits_for_a_running_parent_that_no_round_has_seen(self):
+        for end in (transitions.cancel, transitions.delete, lambda jobs: jobs.delete()):
+            parents, cleanups = Queue("parents"), Queue("cleanups")
+            parents.enqueue(1)
+            running = parents.lease_one()
+            cleanups.enqueue(2, after_ended=running)
+            end(Job.objects.filter(pk=running.pk))
+            self.assertIsNone(cleanups.lease_one())
+            reservations.end("default", [running])
+            self.assertIsNotNone(cleanups.lease_one())
+
+    def test_job_that_a_round_marks_meanwhile_is_noted_as_running(self):
+        Queue().enqueue(1)
+        running, found = Queue().lease_one(), list(operate.chunks(Job.objects.using("default")))
+        Job.objects.update(gated=True)
+        with mock.patch.object(operate, "chunks", return_value=iter(found)):
+            transitions.cancel(Job.objects.filter(pk=running.pk))
+        self.assertEqual(Ticket.objects.filter(gate=reservations.RUNNING).count(), 1)
 
     def test_error_in_a_later_chunk_deletes_nothing(self):
         jobs = [dead(), dead()]

@@ -6,7 +6,7 @@ expire unless the worker renews them. One more such ticket holds back the `after
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime, timedelta
 from typing import Any
@@ -46,29 +46,27 @@ def reserve(alias: str, leases: Mapping[int, tuple[int, datetime]]) -> None:
         for ticket in tickets
         if ticket.is_slot or ticket.kind != Ticket.Kind.LIMIT
     ]
-    ends = [_running(pk, *lease) for pk, lease in leases.items()]
-    Ticket.objects.using(alias).bulk_create(keys + ends)
+    Ticket.objects.using(alias).bulk_create(keys)
 
 
-def note_running(locked: JobQuerySet) -> None:
-    """Note the leases of jobs that are about to be cancelled. `reserve` covers gated ones."""
+def note_running(jobs: JobQuerySet, ids: Sequence[int]) -> None:
+    """Note which of these locked jobs may go on running after they are cancelled or deleted."""
+    connection = connections[jobs.db]
+    dialect = sql.dialect(connection)
+    dialect.take_write_lock(connection)
+    locked = dialect.with_ids(jobs, ids)
     # Filtering by state could make the planner read the index of leases instead of these rows.
-    rows = locked.order_by().values_list("pk", "fence", "lease_expires_at", "state", "gated")
+    rows = locked.order_by().values_list("pk", "fence", "lease_expires_at", "state")
     Ticket.objects.using(locked.db).bulk_create(
-        _running(pk, fence, until)
-        for pk, fence, until, state, is_gated in rows
-        if state == State.LEASED and until and not is_gated
-    )
-
-
-def _running(job: int, fence: int, until: datetime) -> Ticket:
-    """Return the reservation that says that the function of a revoked lease may be running."""
-    return Ticket(
-        gate=RUNNING,
-        kind=Ticket.Kind.AFTER_ENDED,
-        state=Ticket.State.HOLDING,
-        check_at=min(until, BLOCKED_TIME),
-        held_for=_name(job, fence),
+        Ticket(
+            gate=RUNNING,
+            kind=Ticket.Kind.AFTER_ENDED,
+            state=Ticket.State.HOLDING,
+            check_at=min(until, BLOCKED_TIME),
+            held_for=_name(pk, fence),
+        )
+        for pk, fence, until, state in rows
+        if state == State.LEASED and until
     )
 
 
