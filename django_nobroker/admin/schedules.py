@@ -212,10 +212,14 @@ class ScheduleForm(_Form):
         return {**given, "queue": terms["queue"], "priority": terms["priority"]}
 
     def _refuse_idle(self, given: dict[str, Any], queue: str) -> None:
-        # One that already exists may be run by a worker with an explicit handler.
+        # A worker with an explicit handler may run a stored schedule, or serve a listed queue.
         is_as_stored = self.instance.pk and (self.instance.task, self.instance.queue) == ("", queue)
-        if given.get("task") == "" and conf.current().lacks_handler(queue) and not is_as_stored:
-            text = _("Enter a task, because the queue %s has no HANDLER setting to run its jobs.")
+        is_idle = conf.current().lacks_handler(queue) and queue not in conf.current().queues
+        if given.get("task") == "" and is_idle and not is_as_stored:
+            text = _(
+                "Enter a task, because the queue %s has no HANDLER setting to run its jobs. If "
+                "your own code leases them, list the queue in QUEUES."
+            )
             self.add_error("task", text % queue)
 
     @cached_property
@@ -307,7 +311,14 @@ class ScheduleAdmin(BaseAdmin):
         buttons = [("run_now", _("Run now"), schedule.last_job), (*brake, schedule.paused_at)]
         offered = self.get_actions(request)
         return [
-            (label, [("action", name), (ACTION_CHECKBOX_NAME, schedule.pk), ("seen", str(seen))])
+            (
+                label,
+                [
+                    ("action", name),
+                    (ACTION_CHECKBOX_NAME, schedule.pk),
+                    (staleness.FIELD, str(seen)),
+                ],
+            )
             for name, label, seen in buttons
             if name in offered
         ]

@@ -265,7 +265,8 @@ def _is_secret_setting(path: Sequence[str], value: str, keys: Sequence[str]) -> 
     name = path[-1]
     if len(value) < _SHORTEST_SETTING or _LOCATION.fullmatch(value) or _PUBLIC_SETTING.search(name):
         return False
-    if _ends_as_secret(name, (*keys, "secretkey")):
+    # A setting such as JWT_AUTH_COOKIE usually holds a cookie's name.
+    if _ends_as_secret(name, (*keys, "secretkey")) and not name.lower().endswith("cookie"):
         return True
     # A name such as STRIPE_KEY or TOKEN_HEADER leaves it open, so the value decides.
     may_be_secret = any(is_secret(part, keys) or _KEY_SETTING.search(part) for part in path)

@@ -133,6 +133,8 @@ def _model_in(hint: Any, aliases: tuple[Any, ...] = ()) -> type | None:
     kind = get_origin(hint) or hint
     if isinstance(kind, type) and is_model(kind) and not issubclass(kind, Enum):
         return kind
+    if kind in (Union, UnionType) and dict in {get_origin(one) or one for one in get_args(hint)}:
+        return None
     return next(filter(None, (_model_in(arg, aliases) for arg in get_args(hint))), None)
 
 

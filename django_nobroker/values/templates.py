@@ -26,7 +26,7 @@ class Template(str):
         for placeholder in PLACEHOLDER.finditer(self):
             name = placeholder[1]
             # Braces around anything else are text, as in a GUID.
-            if name not in names and (name.isidentifier() or not name):
+            if name not in names and name.isidentifier():
                 raise QueueError(
                     f"{placeholder[0]} in {str(self)!r} is not an argument of {owner}. Use one of "
                     f"these, or remove the braces: {', '.join(names) or 'nothing':.200}."

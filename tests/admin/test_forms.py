@@ -45,6 +45,9 @@ class ScheduleTests(PageTestCase):
         fields = {"name": "idle", "payload_text": "{}", "every": 60, "timezone": "UTC"}
         self.assertContains(self.client.post(f"{SCHEDULES}add/", fields), "has no HANDLER setting")
         self.assertFalse(Schedule.objects.filter(name="idle").exists())
+        with self.settings(NOBROKER={"QUEUES": {"default": {}}}):
+            self.client.post(f"{SCHEDULES}add/", fields)
+        self.assertTrue(Schedule.objects.filter(name="idle").exists())
 
     def test_untouched_form_logs_no_change(self):
         form = self.client.get(self.PAGE).context["adminform"].form

@@ -41,6 +41,15 @@ class ActionNameTests(SimpleTestCase):
             ):
                 self.assertEqual(self.labels(admin.AdminSite(), **attributes)[name], "Own")
 
+    def test_action_of_a_subclass_is_not_hidden_as_ours_would_be(self):
+        pages = type(
+            "ShopJobs", (JobAdmin,), {"actions": [action_named("retry"), *JobAdmin.actions]}
+        )
+        request = RequestFactory().get("/")
+        request.user = User(is_superuser=True)
+        names = pages(Job, admin.AdminSite()).built_in_actions(request)
+        self.assertEqual(names & {"retry", "cancel"}, {"cancel"})
+
     def test_name_without_an_action_replaces_nothing(self):
         labels = self.labels(admin.AdminSite(), actions=[*JobAdmin.actions, "export_csv"])
         self.assertEqual(labels["export_csv"], "Export selected jobs as CSV")

@@ -94,6 +94,10 @@ class PolicyCheckTests(SimpleTestCase):
             self.assertRegex(found, r"E053.*sample.*'key' receives a dict.*\n.*pydantic=True")
             self.assertEqual(self.check("pydantic=True", f"key: {annotation}"), "")
 
+    def test_union_that_allows_a_dictionary_is_no_error(self):
+        for annotation in ("Point | dict", "Point | dict[str, int] | None"):
+            self.assertEqual(self.check("typed=True", f"key: {annotation}"), "")
+
     def test_annotation_that_pydantic_cannot_use_is_an_error(self):
         found = self.check("pydantic=True", "key: type(open)")
         self.assertRegex(found, "E050.*sample has pydantic=True.*parameter 'key'")
@@ -113,6 +117,12 @@ class PolicyCheckTests(SimpleTestCase):
             "rate=Rate(1)",
         ):
             self.assertEqual(self.check(gate, "id"), "")
+
+    def test_keys_that_are_only_placeholders_conflict_only_by_name(self):
+        gates = {"limit": Limit(2, key="{host}")}
+        with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
+            self.assertEqual(self.check("limit=Limit(1, key='{email}')", "email"), "")
+            self.assertIn("E055", self.check("limit=Limit(1, key='{host}')", "host"))
 
     def test_more_waits_than_the_queues_attempts_are_reported(self):
         self.assertRegex(self.check("backoff=[60] * 21"), "W012.*Set max_attempts to 22")

@@ -161,6 +161,7 @@ class SettingsTests(SimpleTestCase):
             "STRIPE_PUBLISHABLE_KEY": f"pk_live_{self.key}",
             "BANNER_KEY": "homepage-2027-01-05",
             "DB_PASSWORD": "postgres",
+            "JWT_AUTH_COOKIE": "access_token",
             "RELEASE": self.key,
         }.items():
             with self.subTest(name), override_settings(**{name: value}):

@@ -27,12 +27,14 @@ TIME_FORMATS: dict[Any, str] = {
 NON_TEXT_TYPES = {bool, int, float, Decimal, UUID, *TIME_FORMATS}
 # As R, spreadsheets and databases write a missing value.
 MISSING = frozenset({"", "na", "n/a", "#n/a", "null", r"\n"})
+# Stands for several types, one of which is str.
+OR_TEXT = object()
 
 
 class Wanted(NamedTuple):
     """What an annotation asks for."""
 
-    # Any without an annotation, and None for several types.
+    # Any without an annotation, and None or OR_TEXT for several types.
     kind: Any = Any
     # The cells that stand for None, in lower case. Empty if the value is required.
     missing: frozenset[str] = frozenset()
@@ -71,7 +73,7 @@ def wanted_by(task: Any) -> dict[str, Wanted]:
             others = {float}
         # Without typed=True, the task would get a Decimal as text, and can do more with a number.
         if len(others) != 1 or (others == {Decimal} and not policy_of(task.func).typed):
-            others = {None}
+            others = {OR_TEXT if str in others else None}
         wanted[name] = Wanted() if Any in kinds else Wanted(others.pop(), missing)
     return wanted
 

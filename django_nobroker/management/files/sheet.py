@@ -30,6 +30,8 @@ DECLARATION = re.compile(r'"?sep=([^"\r\n])"?[,;\s]*', re.IGNORECASE)
 SAMPLE = 100
 # A group for each sort of value that rarely names a column: number, date, address, URL, file, code.
 DATA = re.compile(r"([-+]?[\d.,]+)|(\W*\d.*)|(.+@.+)|(.+://.+)|(\S+\.[a-z]{3})|((?:\D*\d){3}.*)")
+# A row that begins with an ID, an address or a URL is no total.
+IDENTIFIER = re.compile(r"\d+|.+@.+|.+://.+")
 TOTAL = re.compile(r"(?i)((\w+[ -]?)?(total[es]?|summ[ae])|sum|gesamt|average)\W*(\(.*)?")
 
 
@@ -154,7 +156,7 @@ class Sheet:
             return False
         is_labeled = _is_labeled(row.cells)
         adds_up = False
-        if is_last and (is_labeled or not row.cells[0].isdecimal()):
+        if is_last and (is_labeled or not IDENTIFIER.fullmatch(row.cells[0])):
             is_marked = is_labeled or "" in row.cells
             columns = self.columns.items()
             adds_up = any(one.adds_up_to(row.cells[at], is_marked=is_marked) for at, one in columns)

@@ -183,7 +183,9 @@ class Command(Verb):
         elif not options["task"] and not is_many and options["payload"] is None:
             problem = "Specify a payload, such as '{\"id\": 5}', or --file or --task."
         elif is_many and options["job_id"] is not None:
-            problem = "--job-id identifies one job, so it cannot be used with a file."
+            problem = (
+                "--job-id cannot be used with a file. Give the task a job_id with placeholders."
+            )
         else:
             return
         raise CommandError(problem, returncode=BAD_USAGE)

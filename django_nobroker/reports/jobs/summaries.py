@@ -61,8 +61,9 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
         is_needed = (not with_secrets and _has_text(job)) or _may_name_secret(job)
         if job.small_payload is None and is_needed and job.payload_bytes <= budget:
             budget -= _fetch_payload(job)
-        job.masked_names = _masked_names(job)
         job.summary = _summary(job, with_secrets=with_secrets)
+        # Afterwards: until the summary has imported the task, each argument may be a secret.
+        job.masked_names = _masked_names(job)
         yield job
 
 
