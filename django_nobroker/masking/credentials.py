@@ -266,7 +266,8 @@ def _is_secret_setting(path: Sequence[str], value: str, keys: Sequence[str]) -> 
     if len(value) < _SHORTEST_SETTING or _LOCATION.fullmatch(value) or _PUBLIC_SETTING.search(name):
         return False
     # A setting such as JWT_AUTH_COOKIE usually holds a cookie's name.
-    if _ends_as_secret(name, (*keys, "secretkey")) and not name.lower().endswith("cookie"):
+    is_name = name.lower().endswith("cookie") and re.fullmatch(r"[a-z_-]+", value)
+    if _ends_as_secret(name, (*keys, "secretkey")) and not is_name:
         return True
     # A name such as STRIPE_KEY or TOKEN_HEADER leaves it open, so the value decides.
     may_be_secret = any(is_secret(part, keys) or _KEY_SETTING.search(part) for part in path)

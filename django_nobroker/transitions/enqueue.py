@@ -330,12 +330,16 @@ def _enqueue_each(
     if options.job_id in keys:
         raise QueueError(_SHARED_KEY)
 
+    if options.metadata is None:
+        options = replace(options, metadata=chain.collect_metadata())
     connection, keyless = connections[alias], replace(options, job_id=None)
     stored = [checked_key(key, "job_id") for key in keys]
 
     def write_part(part: slice, are_free: bool) -> list[Job]:
         together = partial(write, texts[part], keyless)
-        if are_free and (jobs := job_ids.insert_free(connection, together, stored[part])):
+        # One call that lacks an argument of the queue's GATES would lift them for the others.
+        is_bulk = are_free and not conf.current().options(options.queue).gates
+        if is_bulk and (jobs := job_ids.insert_free(connection, together, stored[part])):
             return jobs
         pairs = zip(texts[part], keys[part], strict=True)
         return [write([text], replace(options, job_id=key))[0] for text, key in pairs]
@@ -347,7 +351,7 @@ def _enqueue_each(
                 jobs += write_part(slice(len(jobs), len(jobs) + len(list(run))), are_free)
         return jobs
 
-    return retry_on_conflict(alias, write_all)
+    return despite_cursor(lambda _: retry_on_conflict(alias, write_all), connection)
 
 
 def _with_metadata(new: sql.NewJobs, options: EnqueueOptions) -> sql.NewJobs:

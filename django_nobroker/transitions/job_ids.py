@@ -68,7 +68,8 @@ def insert(connection: BaseDatabaseWrapper, new: sql.NewJobs, text: str, *, is_o
 def are_free(connection: BaseDatabaseWrapper, queue: str, keys: Sequence[str | None]) -> list[bool]:
     """Return for each key whether `insert_free` may use it: no job and no earlier key has it."""
     dialect = sql.dialect(connection)
-    if dialect.locks_taken_keys:
+    # Under SERIALIZABLE, reading the keys would make concurrent enqueues fail each other.
+    if dialect.locks_taken_keys or dialect.has_one_snapshot(connection):
         return [False] * len(keys)
     dialect.take_write_lock(connection)
     used = Job.objects.using(connection.alias).filter(queue=queue).values_list("job_id", flat=True)

@@ -41,8 +41,9 @@ class OpenCursorTests(TransactionTestCase):
         self.assertEqual((again.id, again.created), (first.id, False))
         queue.enqueue(1, after=[first])
         self.assertRaisesMessage(QueueError, "doesn't exist", queue.enqueue, 1, after=[5])
+        check.using(job_id="check:{number}").enqueue_many([([1], {}), ([2], {})])
         self.assertEqual(len(list(rows)), 8)
-        self.assertEqual(Job.objects.count(), 6)
+        self.assertEqual(Job.objects.count(), 8)
 
     def test_enqueue_waits_for_the_write_lock(self):
         rows = self.open_cursor()

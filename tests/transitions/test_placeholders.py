@@ -76,6 +76,13 @@ class JobIdTests(TestCase):
         self.assertLess(len(queries), 20)
         self.assertEqual(stored("job_id"), [f"digest:{n}" for n in range(100)])
 
+    @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"ordered": "{kind[shop]}"}}}})
+    def test_call_that_lacks_an_argument_of_a_gate_leaves_it_to_the_others(self):
+        calls = [([1, {"shop": 7}], {}), ([2, {}], {}), ([3, {"shop": 7}], {})]
+        with self.assertLogs("django_nobroker", "WARNING"):
+            mail.using(job_id="{user_id}").enqueue_many(calls)
+        self.assertEqual([bool(gated) for gated in stored("gated")], [True, False, True])
+
     def test_command_counts_only_the_new_jobs_of_a_file(self):
         digest.enqueue(2)
         file = Path(self.enterContext(TemporaryDirectory()), "users.csv")

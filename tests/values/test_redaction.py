@@ -141,6 +141,7 @@ class SettingsTests(SimpleTestCase):
             ("STRIPE_KEY", f"sk_live_{self.key}", f"sk_live_{self.key}"),
             ("SENDGRID_TOKEN", f"SG.{self.key}.abc", f"SG.{self.key}.abc"),
             ("SMTP_PASSWORD", "correct-horse-battery", "correct-horse-battery"),
+            ("ERLANG_COOKIE", "SwordfishTango", "SwordfishTango"),
             ("FERNET_KEY", self.key.encode(), self.key),
             ("OLD_KEYS", ["", self.key], self.key),
             ("MAILING", {"providers": [{"api_key": self.key}]}, self.key),
