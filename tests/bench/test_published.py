@@ -12,7 +12,7 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import ordinary, realistic, slow_calls, summary
+from benchmarks import ordinary, realistic, slow_calls, summary, workflows
 from benchmarks.handlers.setups import SETUPS
 from benchmarks.harness import rounds
 
@@ -59,13 +59,15 @@ class ReadmeTests(SimpleTestCase):
     def assert_compares(self, ours, theirs, sentence):
         figures = three_digits(median(ours)), three_digits(median(theirs))
         self.assertIn(sentence.format(*figures), self.text)
-        self.assertFalse(overlap(ours, theirs), "The ranges overlap, so call it a tie.")
+        self.assertEqual("a tie" in sentence, overlap(ours, theirs), "Call an overlap a tie.")
 
     def test_short_jobs_are_beside_celerys_fastest_setup_for_the_defaults(self):
         ours, celery = (
             [run["drain"] for run in runs] for runs in beside_best_celery("orm", "Defaults")
         )
-        sentence = "run {} short database jobs a second, close to the {} of Celery"
+        sentence = (
+            "run {} short database jobs a second, against {} with Celery on RabbitMQ. That is a tie"
+        )
         self.assert_compares(ours, celery, sentence)
 
     def test_comparison_has_at_least_seven_rounds(self):
@@ -78,8 +80,8 @@ class ReadmeTests(SimpleTestCase):
             [result[name]["seconds"] for result in results] for name in (OURS, "Celery")
         )
         connections = max(result[OURS]["connections"] for result in results)
-        sentence = f"in {{}} seconds on {connections:g} connections. Celery on Redis takes {{}}."
-        self.assert_compares(ours, celery, sentence)
+        sentence = f"in {{}} seconds on {connections:g} connections. Celery on Redis takes {{}}"
+        self.assert_compares(ours, celery, f"{sentence}, also a tie.")
 
     def test_server_time_is_beside_that_of_the_best_peer(self):
         times = server_times("ordinary")
@@ -111,6 +113,7 @@ class ManualTests(SimpleTestCase):
                 *traffic("ordinary", "limits-4"),
                 rows,
                 *calls("slow-calls", "slow-calls-200", "slow-queries", "short-jobs"),
+                workflows.table(stored("workflows")),
             ],
             "benchmarks/results/ordinary.md": traffic(
                 "ordinary-mysql", "ordinary-sqlite", "limits-10"
