@@ -13,6 +13,7 @@ from django.db import connection, transaction
 
 from django_nobroker import Job, Queue
 from django_nobroker.worker.runtime.parent import ORPHANED_FOR
+from django_nobroker.worker.shutdown import HARD_GRACE
 from tests.support.roles import PLENTY, Role
 
 from ..stage import DEADLINE, PREFETCH, PREVIOUS
@@ -151,8 +152,9 @@ class WorkerFaults:
         self.test.note(f"{worker.process.pid} is killed")
         worker.kill()
         now = time.time()
-        # Without their parent the children have a while to end, once they have noticed.
-        gone = now + ORPHANED_FOR + REFUSED_FOR
+        # Without their parent the children have a while to end, once they have noticed. If a job
+        # holds SQLite's lock, they then wait in vain to save outcomes, and again to sign off.
+        gone = now + ORPHANED_FOR + REFUSED_FOR + 2 * HARD_GRACE
         killed = dict.fromkeys(self.children([worker]), Kill(now, gone))
         killed[worker.process.pid] = Kill(now)
         # Some of its children may have been killed before.
