@@ -120,7 +120,7 @@ class BatchTests(TestCase):
     def columns(self, pk):
         """Return the columns that a move sets; of a time, only that there is one."""
         row = Job.objects.values().get(pk=pk)
-        del row["id"], row["payload_text"]
+        del row["id"], row["queue"], row["payload_text"]
         return {
             name: datetime if isinstance(value, datetime) else value for name, value in row.items()
         }
@@ -159,6 +159,9 @@ class BatchTests(TestCase):
             for each in (move, moves.skipping(move)):
                 given = [values[kind] for kind in each.columns.values()]
                 alone, *others = [(job.id, job.lease_fence, *given) for job in self.held(3)]
+                # Only jobs of different queues can have the same job_id.
+                for pk, *_ in others:
+                    Job.objects.filter(pk=pk).update(queue=str(pk))
                 move_rows = partial(sql.dialect(connection).move, connection, each)
                 changed = [move_rows(rows) for rows in ([alone], others)]
                 with self.subTest(move.name, skips=each.skip_locked):
