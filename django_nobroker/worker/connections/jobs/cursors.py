@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -38,3 +39,39 @@ def _is_open(cursor: Any) -> bool:
         return False
     # MySQL's drivers have no `closed`, and forget the connection instead.
     return getattr(cursor, "connection", cursor) is not None
+
+
+class Iterators:
+    """The cursors of one connection's unfinished loops over iterator().
+
+    A failed job's traceback keeps such a loop until some later job is running. Closing its cursor
+    at that time would abort the later job's transaction, so a late close() does nothing.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self._closers: set[Callable[[], None]] = set()
+        self._django_chunked_cursor = connection.chunked_cursor
+        connection.chunked_cursor = self.chunked_cursor
+
+    def chunked_cursor(self) -> Any:
+        """Return a cursor for iterator()."""
+        wrapper = self._django_chunked_cursor()
+        self._closers.add(close := partial(wrapper.close))
+        wrapper.close = partial(self._close_once, close)
+        return wrapper
+
+    def any_open(self) -> bool:
+        """Return whether a loop is unfinished."""
+        return bool(self._closers)
+
+    def close(self) -> None:
+        """Close the cursors now."""
+        for close in self._closers.copy():
+            self._close_once(close)
+
+    def _close_once(self, close: Callable[[], None]) -> None:
+        try:
+            self._closers.remove(close)
+        except KeyError:
+            return
+        close()
