@@ -9,11 +9,14 @@ import tempfile
 from pathlib import Path
 from unittest import mock, skipUnless
 
+from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.utils import ConnectionHandler
 from django.test import TransactionTestCase, tag
 
+from django_nobroker import Queue
 from django_nobroker.sql import wal_guard
+from tests.support.aliases import added_database
 from tests.support.work import Quiet, work
 
 REQUEST = """
@@ -75,6 +78,21 @@ class WalGuardTests(Quiet, TransactionTestCase):
 
     def test_last_connection_merges_the_wal(self):
         self.connection.close()
+        self.assertFalse(self.wal.exists())
+
+    def run_job(self, handler):
+        """Run a job whose connection `other` leads to the file."""
+        self.connection.close()
+        with added_database(type(self), **self.connection.settings_dict):
+            Queue().enqueue(1)
+            self.assertEqual(work(lambda job: handler(connections["other"])).succeeded, 1)
+
+    def test_file_that_a_job_has_changed_is_whole_without_its_wal(self):
+        self.run_job(lambda other: other.cursor().execute("CREATE TABLE report (n)"))
+        self.assertFalse(self.wal.exists())
+
+    def test_job_can_take_a_file_out_of_wal_mode(self):
+        self.run_job(lambda other: other.cursor().execute("PRAGMA journal_mode=DELETE").fetchall())
         self.assertFalse(self.wal.exists())
 
     def test_journal_mode_can_be_changed(self):
