@@ -16,7 +16,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from django_nobroker import Queue, Retry, Snooze, policy
 from django_nobroker.integrations import telemetry
 from django_nobroker.worker.claiming.claimer import Claimer
-from django_nobroker.worker.connections.jobs import managed, managed_thread
+from django_nobroker.worker.connections import idle
+from django_nobroker.worker.connections.jobs import managed
 from tests.support.alerts import SECRET, leaking_handler
 from tests.support.rows import HOUR, expire, insert
 from tests.support.work import fresh, run, work, worker
@@ -179,7 +180,7 @@ class TracingTests(TransactionTestCase):
         found = []
         Queue("mail").enqueue_many(range(2))
         with (
-            mock.patch.object(managed_thread, "PING_AFTER", -1),
+            mock.patch.object(idle, "PING_AFTER", -1),
             mock.patch.object(managed, "ping", ping),
         ):
             work(query, ["mail"])

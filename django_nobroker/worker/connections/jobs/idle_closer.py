@@ -11,14 +11,12 @@ from typing import TYPE_CHECKING
 from ....db.clock import monotonic
 from ....threaded_calls import call_on_threads
 from .. import registry
+from ..idle import CLOSE_AFTER
 from ..shortage import all_shortages
 
 if TYPE_CHECKING:
     from .managed import ManagedConnection
     from .managed_thread import ThreadConnections
-
-# Seconds after which the connections of an idle thread are closed.
-CLOSE_AFTER = 60.0
 
 
 class IdleCloser:

@@ -16,18 +16,16 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from django.db import connections
 
-from .... import sql
 from ....db.clock import monotonic
 from ....output.logs import about
 from ....threaded_calls import call_on_threads
+from ..idle import CLOSE_AFTER, IdleSession, IdleSessions
 from ..shortage import shortage_of
 from .newcomers import Newcomers
 
@@ -36,8 +34,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds after which an idle session is closed.
-CLOSE_AFTER = 60.0
 # Seconds for which a job waits, and another holds its place, before the log says why.
 EXPLAIN_AFTER = 1.0
 # Seconds for which the first thread that may exceed N waits for an ordinary place.
@@ -60,18 +56,6 @@ def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False)
     return size
 
 
-class IdleSession(NamedTuple):
-    """A session that no job has changed, and the parameters that it was opened with."""
-
-    session: sql.Session
-    params: Mapping[str, Any]
-    since: float
-
-    def close(self) -> None:
-        with suppress(Exception):
-            self.session.driver.close()
-
-
 class SessionPool:
     """The places and the idle sessions of one database. Thread-safe."""
 
@@ -79,6 +63,7 @@ class SessionPool:
         self.alias = alias
         self.size = size
         self.is_closed = False
+        self.idle = IdleSessions()
         self._pid = os.getpid()
         self._lock = threading.Lock()
         # Who has a place, and since when. The oldest comes first.
@@ -89,7 +74,6 @@ class SessionPool:
         self._moved_at = 0.0
         # Whether each borrower's own limit applies, rather than N.
         self._has_extra_places = False
-        self._idle: list[IdleSession] = []
         self._explained: set[tuple[str, str]] = set()
 
     @property
@@ -124,7 +108,7 @@ class SessionPool:
         with self._lock:
             if self._holders.pop(borrower, None) is not None:
                 if idle is not None and not self.is_closed:
-                    self._idle.append(idle)
+                    self.idle.add(idle)
                     idle = None
                 if (successor := self._next_in_line()) is not None:
                     self._admit(successor)
@@ -145,17 +129,6 @@ class SessionPool:
                 self._has_extra_places = True
                 while (borrower := self._next_in_line()) is not None:
                     self._admit(borrower)
-
-    def take_idle(self, params: Mapping[str, Any]) -> IdleSession | None:
-        """Return the newest session with these parameters. Without one, make room for a new one."""
-        with self._lock:
-            for index in reversed(range(len(self._idle))):
-                if self._idle[index].params == params:
-                    return self._idle.pop(index)
-            oldest = self._idle.pop(0) if self._idle else None
-        if oldest is not None:
-            oldest.close()
-        return None
 
     def check(self) -> None:
         """Close the sessions that aren't needed, and help a line that doesn't move."""
@@ -211,12 +184,8 @@ class SessionPool:
         borrower.wakeup.set()
 
     def _close_idle(self, seconds: float, *, wait: float) -> None:
-        with self._lock:
-            before = monotonic() - seconds
-            expired = [idle for idle in self._idle if idle.since <= before]
-            self._idle = [idle for idle in self._idle if idle.since > before]
         # On other threads, because closing can hang.
-        call_on_threads([idle.close for idle in expired], wait)
+        call_on_threads([idle.close for idle in self.idle.remove(seconds)], wait)
 
     def _explain(self, holder: Borrower, effect: str) -> None:
         """Log why a job keeps its connection, once for each task and effect."""

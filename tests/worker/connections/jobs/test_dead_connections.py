@@ -8,7 +8,7 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.db.clock import monotonic
-from django_nobroker.worker.connections import query_timeout
+from django_nobroker.worker.connections import idle, query_timeout
 from django_nobroker.worker.connections.jobs import managed, managed_thread, waiting
 from django_nobroker.worker.execution import runner
 from django_nobroker.worker.jobs import claimed, scope
@@ -83,6 +83,6 @@ class DeadConnectionTests(Quiet, TransactionTestCase):
             connection.is_usable = time_out
 
         Queue().enqueue_many(range(3))
-        with mock.patch.object(managed_thread, "PING_AFTER", -1):
+        with mock.patch.object(idle, "PING_AFTER", -1):
             work(handler)
         self.assertEqual(timeouts, [query_timeout.FIRST_TIMEOUT] * 2)

@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock, skipIf
 
@@ -13,7 +12,7 @@ from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Queue, policy
 from django_nobroker.transitions import notifications
-from django_nobroker.worker.connections.own import connection as own
+from django_nobroker.worker.connections import idle
 from tests.support.dialects import IS_PLAIN
 from tests.support.sessions import MESSES, close_under_the_wrapper, opened
 from tests.support.statements import ask
@@ -136,7 +135,7 @@ class MessTests(Quiet, TransactionTestCase):
             found.append(connections["default"])
             self.look_on(job)
             if job.payload == 1:
-                own._last_break = time.monotonic()
+                idle.note_break()
 
         Queue().enqueue_many([1, 2, 3])
         work(handler)

@@ -10,7 +10,7 @@ from django.db.backends.dummy.base import DatabaseWrapper as DummyWrapper
 from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, sql
-from django_nobroker.worker.connections.jobs import managed_thread
+from django_nobroker.worker.connections import idle
 from tests.support.aliases import added_database
 from tests.support.work import Quiet, fresh, work
 
@@ -93,7 +93,7 @@ class OtherBackendTests(Quiet, TransactionTestCase):
     def assert_jobs_succeed(self, handler=connect, **backend):
         jobs = Queue(max_attempts=1).enqueue_many([1, 2])
         # Ping before each job.
-        with other_backend(**backend), mock.patch.object(managed_thread, "PING_AFTER", -1):
+        with other_backend(**backend), mock.patch.object(idle, "PING_AFTER", -1):
             work(handler)
         ended = [(fresh(job).state, fresh(job).last_error or "") for job in jobs]
         self.assertEqual(ended, [("done", "")] * 2)

@@ -16,7 +16,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 
 from django_nobroker import sql
 from django_nobroker.output import repeats
-from django_nobroker.worker.connections.own import connection as own
+from django_nobroker.worker.connections import idle
 from django_nobroker.worker.connections.own.connection import (
     LONGEST_PAUSE,
     Unreachable,
@@ -82,11 +82,11 @@ class WorkerConnectionTests(Quiet, TransactionTestCase):
         for error in (OperationalError("gone away"), InterfaceError("closed")):
             with self.subTest(error=repr(error)):
                 before = connections["default"]
-                last_break = own.last_break()
+                last_break = idle._last_break
                 with self.assertRaises(Unreachable):
                     self.db.run(Failing(error))
                 self.assertGreater(self.db.retry_delay, 0.0)
-                self.assertGreater(own.last_break(), last_break)
+                self.assertGreater(idle._last_break, last_break)
                 self.assertIsNot(connections["default"], before)
                 self.assertEqual(self.db.run(Group.objects.count), 0)
                 self.assertEqual(self.db.retry_delay, 0.0)

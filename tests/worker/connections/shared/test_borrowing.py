@@ -12,8 +12,7 @@ from django.db.backends.signals import connection_created
 
 from django_nobroker import Job, task
 from django_nobroker.exceptions import Terminated
-from django_nobroker.worker.connections import registry
-from django_nobroker.worker.connections.jobs import managed
+from django_nobroker.worker.connections import idle, registry
 from django_nobroker.worker.connections.shared import borrowing, sharing
 from django_nobroker.worker.jobs.claimed import Phase
 from tests.support.aliases import added_database
@@ -196,7 +195,7 @@ class DeadSessionTests(SyncJobsTestCase):
     def test_idle_session_is_not_used_after_the_workers_own_connection_broke(self):
         with self.working():
             self.assert_succeed(self.queue.enqueue("look_sync"))
-            with mock.patch.object(managed, "last_break", return_value=float("inf")):
+            with mock.patch.object(idle, "_last_break", float("inf")):
                 self.assert_succeed(self.queue.enqueue("look_sync"))
         self.assertNotEqual(*self.seen)
 

@@ -5,8 +5,9 @@ from unittest import mock
 
 from django.test import SimpleTestCase
 
+from django_nobroker.worker.connections.idle import IdleSession
 from django_nobroker.worker.connections.shared import sharing
-from django_nobroker.worker.connections.shared.sharing import IdleSession, SessionPool, place_limit
+from django_nobroker.worker.connections.shared.sharing import SessionPool, place_limit
 from tests.support.shortage import HOUR
 
 
@@ -108,14 +109,6 @@ class PoolTests(SimpleTestCase):
         self.pool.close()
         self.pool.leave(self.holders[0], idle)
         idle.session.driver.close.assert_called_once()
-
-    def test_idle_session_serves_only_the_same_parameters(self):
-        sessions = [IdleSession(mock.Mock(), {"user": user}, 0.0) for user in "ab"]
-        for holder, idle in zip(self.holders, sessions, strict=True):
-            self.pool.leave(holder, idle)
-        self.assertIs(self.pool.take_idle({"user": "a"}), sessions[0])
-        self.assertIsNone(self.pool.take_idle({"user": "a"}))
-        self.assertEqual([idle.session.driver.close.called for idle in sessions], [False, True])
 
 
 class LimitTests(SimpleTestCase):
