@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from ... import sql
+from ..host import Host
+from ..options import WorkerOptions
 from .shared.sharing import place_limit
-
-if TYPE_CHECKING:
-    from ..host import Host
-    from ..options import WorkerOptions
 
 logger = logging.getLogger("django_nobroker")
 

@@ -6,17 +6,14 @@ A connection is never closed while its own thread is busy.
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from weakref import WeakKeyDictionary
 
 from ....db.clock import monotonic
 from ....threaded_calls import call_on_threads
-from .. import registry
 from ..idle import CLOSE_AFTER
-from ..shortage import all_shortages
-
-if TYPE_CHECKING:
-    from .managed import ManagedConnection
-    from .managed_thread import ThreadConnections
+from ..shortage import all_shortages, shortage_of
+from .managed import ManagedConnection
 
 
 class IdleCloser:
@@ -28,13 +25,14 @@ class IdleCloser:
     there is a shortage. Otherwise, a busy site could take every connection in a quiet minute.
     """
 
-    def __init__(self, thread: ThreadConnections, *, runs_jobs: bool) -> None:
-        self._thread = thread
+    def __init__(self, opened: Callable[[], list[ManagedConnection]], *, runs_jobs: bool) -> None:
+        self._opened = opened
         self._runs_jobs = runs_jobs
         self._is_retired = False
         # None while the thread is busy, or has nothing to close.
         self._idle_since: float | None = None
         self._closing = threading.Lock()
+        _closers[self] = None
 
     def mark_idle(self) -> None:
         """Let other threads close the connections. Call it on their own thread."""
@@ -53,11 +51,11 @@ class IdleCloser:
         if (idle_since := self._idle_since) is None or self._closing.locked():
             return []
         if self._is_retired:
-            return self._thread.opened()
-        scarce = self._thread.scarce()
+            return self._opened()
+        scarce = [one for one in self._opened() if shortage_of(one.alias).is_active]
         if monotonic() - idle_since < CLOSE_AFTER:
             return scarce
-        return [one for one in self._thread.opened() if one in scarce or not self._keeps(one.alias)]
+        return [one for one in self._opened() if one in scarce or not self._keeps(one.alias)]
 
     def close_surplus(self) -> None:
         """Close the connections of `surplus`, unless a job has begun since. From any thread."""
@@ -78,15 +76,23 @@ class IdleCloser:
         # Busy threads don't count, because their jobs may close their connections.
         idle_since = {
             closer: since
-            for closer in (thread.idle_closer for thread in registry.threads_connected_to(alias))
+            for closer in _all_closers()
             if closer._runs_jobs and (since := closer._idle_since) is not None
+            if any(managed.alias == alias for managed in closer._opened())
         }
         return self is max(idle_since, key=idle_since.__getitem__, default=None)
 
 
+# Unlike a WeakSet, this can be listed while it changes.
+_closers: WeakKeyDictionary[IdleCloser, None] = WeakKeyDictionary()
+
+
+def _all_closers() -> list[IdleCloser]:
+    return [closer for reference in _closers.keyrefs() if (closer := reference())]
+
+
 def close_idle() -> None:
     """Start closing the connections that idle threads don't need. The watcher calls this."""
-    closers = [thread.idle_closer for thread in registry.all_threads()]
-    call_on_threads([one.close_surplus for one in closers if one.surplus()], timeout=0)
+    call_on_threads([one.close_surplus for one in _all_closers() if one.surplus()], timeout=0)
     for shortage in all_shortages():
         shortage.close_kept_if_needed()

@@ -20,8 +20,9 @@ SHARE_WAIT = 0.5
 class HousekeepingConnection:
     """One connection for threads of a worker that are rarely busy at once.
 
-    `shortage` lists those threads. One that would have to wait for long opens a spare connection,
-    so that a statement that hangs cannot keep leases from being renewed.
+    Those are the renewer and maintenance. With one slot, the claimer joins them, and so does the
+    completer if there is a listener. In a shortage, both always do. A thread that would have to
+    wait for long opens a spare connection, so that a hanging statement can't stop the renewals.
     """
 
     def __init__(self, alias: str) -> None:

@@ -1,7 +1,7 @@
 """The sessions that the jobs of a worker share under `--shared-connections`.
 
 A thread needs one of N *places* to be connected. It gets that place's session from the idle ones,
-or else opens a new one. `borrowing` is the thread's side of this.
+or else opens a new one. `jobs.borrowing` is the thread's side of this.
 
 A thread must not wait for holders that are waiting for it. So one that holds another session, or
 the lock of a log handler, may exceed N: see `place_limit`.
@@ -18,7 +18,7 @@ import threading
 from collections import deque
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from django.db import connections
 
@@ -28,9 +28,6 @@ from ....threaded_calls import call_on_threads
 from ..idle import CLOSE_AFTER, IdleSession, IdleSessions
 from ..shortage import shortage_of
 from .newcomers import Newcomers
-
-if TYPE_CHECKING:
-    from .borrowing import Borrower
 
 logger = logging.getLogger("django_nobroker")
 
@@ -56,6 +53,32 @@ def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False)
     return size
 
 
+class Applicant(Protocol):
+    """A connection that has a place or asks for one. Any thread may use these members."""
+
+    # Written by `SessionPool`, under its lock.
+    has_place: bool
+    asked_at: float
+    # It gets a place if fewer than this many are taken.
+    limit: int
+    # Whether it saves the result of a remembered call, which a forced stop would lose.
+    is_saving: bool
+    wakeup: threading.Event
+
+    @property
+    def job(self) -> Any:
+        """The job that has last asked for a place, if it is known."""
+
+    def is_urgent(self) -> bool:
+        """Return whether others may be waiting for the job, or it must end soon."""
+
+    def max_wait(self) -> float:
+        """Return the seconds that it waits first in line before the limit is exceeded."""
+
+    def reason_to_keep(self) -> str | None:
+        """Return why the job keeps its session while it waits for other things."""
+
+
 class SessionPool:
     """The places and the idle sessions of one database. Thread-safe."""
 
@@ -67,12 +90,12 @@ class SessionPool:
         self._pid = os.getpid()
         self._lock = threading.Lock()
         # Who has a place, and since when. The oldest comes first.
-        self._holders: dict[Borrower, float] = {}
+        self._holders: dict[Applicant, float] = {}
         # The urgent ones come first, and then those that are saving.
-        self._line: deque[Borrower] = deque()
+        self._line: deque[Applicant] = deque()
         # When the line formed or last moved.
         self._moved_at = 0.0
-        # Whether each borrower's own limit applies, rather than N.
+        # Whether each applicant's own limit applies, rather than N.
         self._has_extra_places = False
         self._explained: set[tuple[str, str]] = set()
 
@@ -86,40 +109,40 @@ class SessionPool:
         """Whether more than N places are taken."""
         return len(self._holders) > self.size
 
-    def request(self, borrower: Borrower) -> bool:
-        """Grant a place and return True, or put the borrower in line."""
+    def request(self, applicant: Applicant) -> bool:
+        """Grant a place and return True, or put the applicant in line."""
         with self._lock:
-            if self._has_place_for(borrower):
-                self._grant(borrower)
+            if self._has_place_for(applicant):
+                self._grant(applicant)
                 return True
             if not self._line:
                 self._moved_at = monotonic()
-            if borrower.is_urgent():
-                self._line.appendleft(borrower)
-            elif borrower.is_saving:
+            if applicant.is_urgent():
+                self._line.appendleft(applicant)
+            elif applicant.is_saving:
                 ahead = takewhile(lambda other: other.is_saving or other.is_urgent(), self._line)
-                self._line.insert(len(list(ahead)), borrower)
+                self._line.insert(len(list(ahead)), applicant)
             else:
-                self._line.append(borrower)
+                self._line.append(applicant)
             return False
 
-    def leave(self, borrower: Borrower, idle: IdleSession | None = None) -> None:
+    def leave(self, applicant: Applicant, idle: IdleSession | None = None) -> None:
         """Give up a place or the wait for one, and leave a session for the next holder."""
         with self._lock:
-            if self._holders.pop(borrower, None) is not None:
+            if self._holders.pop(applicant, None) is not None:
                 if idle is not None and not self.is_closed:
                     self.idle.add(idle)
                     idle = None
                 if (successor := self._next_in_line()) is not None:
                     self._admit(successor)
-            elif not borrower.has_place and borrower in self._line:
-                self._line.remove(borrower)
-            borrower.has_place = False
+            elif not applicant.has_place and applicant in self._line:
+                self._line.remove(applicant)
+            applicant.has_place = False
         if idle is not None:
             idle.close()
 
     def add_extra_places_if_stuck(self) -> None:
-        """Let borrowers exceed N from now on, if the line hasn't moved for EXCEED_AFTER seconds.
+        """Let applicants exceed N from now on, if the line hasn't moved for EXCEED_AFTER seconds.
 
         A site that doesn't need them never gets them, because a pooler may have no sessions to
         spare. Waiters call this, since the watcher may itself be waiting for a log handler.
@@ -127,8 +150,8 @@ class SessionPool:
         with self._lock:
             if self._line and monotonic() - self._moved_at >= EXCEED_AFTER:
                 self._has_extra_places = True
-                while (borrower := self._next_in_line()) is not None:
-                    self._admit(borrower)
+                while (applicant := self._next_in_line()) is not None:
+                    self._admit(applicant)
 
     def check(self) -> None:
         """Close the sessions that aren't needed, and help a line that doesn't move."""
@@ -156,38 +179,38 @@ class SessionPool:
         """Close the idle sessions and end all waits, because the worker has stopped."""
         with self._lock:
             self.is_closed = True
-            for borrower in self._line:
-                borrower.wakeup.set()
+            for applicant in self._line:
+                applicant.wakeup.set()
         self._close_idle(0.0, wait=1.0)
 
-    def _grant(self, borrower: Borrower) -> None:
-        self._holders[borrower] = monotonic()
-        borrower.has_place = True
+    def _grant(self, applicant: Applicant) -> None:
+        self._holders[applicant] = monotonic()
+        applicant.has_place = True
 
-    def _next_in_line(self) -> Borrower | None:
-        """Return the first borrower whose limit has a free place."""
-        for borrower in self._line:
-            if self._has_place_for(borrower):
-                return borrower
-            if not borrower.is_urgent():
+    def _next_in_line(self) -> Applicant | None:
+        """Return the first applicant whose limit has a free place."""
+        for applicant in self._line:
+            if self._has_place_for(applicant):
+                return applicant
+            if not applicant.is_urgent():
                 # None of the rest has a higher limit.
                 break
         return None
 
-    def _has_place_for(self, borrower: Borrower) -> bool:
-        return len(self._holders) < (borrower.limit if self._has_extra_places else self.size)
+    def _has_place_for(self, applicant: Applicant) -> bool:
+        return len(self._holders) < (applicant.limit if self._has_extra_places else self.size)
 
-    def _admit(self, borrower: Borrower) -> None:
-        self._line.remove(borrower)
+    def _admit(self, applicant: Applicant) -> None:
+        self._line.remove(applicant)
         self._moved_at = monotonic()
-        self._grant(borrower)
-        borrower.wakeup.set()
+        self._grant(applicant)
+        applicant.wakeup.set()
 
     def _close_idle(self, seconds: float, *, wait: float) -> None:
         # On other threads, because closing can hang.
         call_on_threads([idle.close for idle in self.idle.remove(seconds)], wait)
 
-    def _explain(self, holder: Borrower, effect: str) -> None:
+    def _explain(self, holder: Applicant, effect: str) -> None:
         """Log why a job keeps its connection, once for each task and effect."""
         job = holder.job
         if job is None or (job.handler_name, effect) in self._explained:

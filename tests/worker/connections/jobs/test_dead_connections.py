@@ -8,8 +8,8 @@ from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, policy, sql
 from django_nobroker.db.clock import monotonic
-from django_nobroker.worker.connections import idle, query_timeout
-from django_nobroker.worker.connections.jobs import managed, managed_thread, waiting
+from django_nobroker.worker.connections import idle, query_timeout, thread_state
+from django_nobroker.worker.connections.jobs import managed, managed_thread
 from django_nobroker.worker.execution import runner
 from django_nobroker.worker.jobs import claimed, scope
 from tests.support.rows import HOUR
@@ -22,7 +22,7 @@ class DeadConnectionTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()
         self.skipped, self.overdue = 0, []
-        for module in (claimed, runner, scope, waiting):
+        for module in (claimed, runner, scope, thread_state):
             clock = mock.patch.object(module, "monotonic", lambda: monotonic() + self.skipped)
             self.enterContext(clock)
 

@@ -2,11 +2,11 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
+from weakref import WeakKeyDictionary
 
 from django.contrib.auth.models import Group
 from django.test import TransactionTestCase, tag
 
-from django_nobroker.worker.connections import registry
 from django_nobroker.worker.connections.jobs import idle_closer, managed_thread
 from tests.support import DEADLINE
 from tests.support.aliases import added_database
@@ -20,7 +20,7 @@ class IdleCloserTests(TransactionTestCase):
         self.enterContext(forget_shortages())
         self.enterContext(added_database(type(self)))
         self.enterContext(mock.patch.object(idle_closer, "monotonic", lambda: self.now))
-        self.enterContext(mock.patch.object(registry, "threads", type(registry.threads)()))
+        self.enterContext(mock.patch.object(idle_closer, "_closers", WeakKeyDictionary()))
 
     def run_job(self, *aliases, runs_jobs=True):
         """Connect on a new thread; return a function that makes that thread busy again."""

@@ -6,10 +6,10 @@ from unittest import mock
 from django.db import connections
 from django.test import SimpleTestCase
 
-from django_nobroker.worker.connections import shortage
-from django_nobroker.worker.connections.jobs import waiting
-from django_nobroker.worker.connections.jobs.waiting import ThreadWaiter, WaitClock
+from django_nobroker.worker.connections import shortage, thread_state
+from django_nobroker.worker.connections.jobs.waiting import ThreadWaiter
 from django_nobroker.worker.connections.shortage import Shortage
+from django_nobroker.worker.connections.thread_state import WaitClock
 from django_nobroker.worker.settling import retries
 from tests.support.aliases import added_database
 from tests.support.roles import PLENTY, Role
@@ -47,7 +47,7 @@ class SecondDatabaseTests(ShortageTestCase):
 class ClockTests(SimpleTestCase):
     def test_overlapping_waits_of_two_threads_count_once(self):
         runner, other = WaitClock(), WaitClock()
-        with mock.patch.object(waiting, "monotonic", return_value=0) as now:
+        with mock.patch.object(thread_state, "monotonic", return_value=0) as now:
             runner.begin_wait()
             other.begin_wait()
             now.return_value = 20

@@ -16,7 +16,7 @@ from django.db.backends.sqlite3 import base as sqlite
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, sql
-from django_nobroker.worker.connections.shared import borrowing
+from django_nobroker.worker.connections.jobs import borrowing
 from tests.support import DEADLINE
 from tests.support.roles import forget_shortages
 from tests.support.shortage import HOUR

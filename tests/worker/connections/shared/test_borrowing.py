@@ -13,7 +13,8 @@ from django.db.backends.signals import connection_created
 from django_nobroker import Job, task
 from django_nobroker.exceptions import Terminated
 from django_nobroker.worker.connections import idle, registry
-from django_nobroker.worker.connections.shared import borrowing, sharing
+from django_nobroker.worker.connections.jobs import borrowing
+from django_nobroker.worker.connections.shared import sharing
 from django_nobroker.worker.jobs.claimed import Phase
 from tests.support.aliases import added_database
 from tests.support.rows import HOUR
