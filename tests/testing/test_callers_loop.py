@@ -14,7 +14,6 @@ from django.test import TestCase, TransactionTestCase
 
 from django_nobroker import Queue
 from django_nobroker.testing import run_due
-from django_nobroker.worker.connections import unmanaged
 from tests.support.greenlets import SuspendedLoop
 
 TAGS = ["runtime"]
@@ -57,19 +56,15 @@ class CallersLoopTests(TransactionTestCase):
         self.assertEqual(running, [loop])
 
     def test_async_test_gets_no_warning_about_asyncio_run(self):
-        def run_on_watched_connection():
-            # As after an earlier test has run a worker.
-            connections["default"].ensure_connection()
-            unmanaged.track(connections["default"])
+        def run_and_close():
             try:
                 return run_due(handler=count_groups)
             finally:
                 connections.close_all()
-                del connections["default"]
 
         Queue().enqueue(None)
         with self.assertNoLogs("django_nobroker", "WARNING"):
-            stats = asyncio.run(sync_to_async(run_on_watched_connection)())
+            stats = asyncio.run(sync_to_async(run_and_close)())
         self.assertEqual(stats.succeeded, 1)
 
 

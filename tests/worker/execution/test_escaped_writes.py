@@ -5,18 +5,14 @@ from unittest import skipIf
 
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import connection, connections, transaction
+from django.db import connection, transaction
 from django.test import SimpleTestCase, TransactionTestCase
 
 from django_nobroker import Queue, Retry, Snooze, policy
-from django_nobroker.worker.connections.unmanaged import WRITE
+from django_nobroker.worker.execution.sync_thread import WRITE
 from tests.support.work import Quiet, fresh, work
 
 TAGS = ["locks"]
-
-
-def close_shared_thread():
-    asyncio.run(sync_to_async(connections.close_all)())
 
 
 def write():
@@ -29,11 +25,6 @@ def fail():
 
 @skipIf(connection.vendor == "sqlite", "the job's transaction blocks such writes")
 class EscapedWriteTests(Quiet, TransactionTestCase):
-    def setUp(self):
-        super().setUp()
-        close_shared_thread()
-        self.addCleanup(close_shared_thread)
-
     def run_job(self, handler):
         job = Queue().enqueue(1)
         work(handler)
