@@ -42,7 +42,7 @@ DESCRIPTION = {
     "sqlite": ["PRAGMA foreign_keys", "SELECT * FROM scratch"],
 }
 
-# As a traceback does, this keeps a failed job's iterator until some later job is running.
+# A traceback may keep a failed job's iterator until a later job is running. This always does.
 _iterators = []
 
 
@@ -50,6 +50,8 @@ def leave_iterator():
     rows = Group.objects.iterator(chunk_size=1)
     next(rows)
     _iterators.append(rows)
+    # From here, so that no other thread closes it while this job is still running.
+    raise PlannedFailure
 
 
 def leave_iterator_after_own_sql():
