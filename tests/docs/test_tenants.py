@@ -29,6 +29,7 @@ NOBROKER["BACKOFF"] = {"base": 0}
 """
 # Without the health checks, the pool could hand a cut connection to another job.
 POOL = """
+DATABASES["default"]["CONN_MAX_AGE"] = 0
 DATABASES["default"]["OPTIONS"]["pool"] = {"min_size": 2, "max_size": 20}
 DATABASES["default"]["CONN_HEALTH_CHECKS"] = True
 """

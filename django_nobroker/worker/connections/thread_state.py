@@ -85,6 +85,9 @@ class AttemptThread(Protocol):
 class ThreadState:
     """The part of `ThreadConnections` that its connections and other threads read."""
 
+    # Whether its connections must not take a session that another job has had.
+    needs_new_sessions = False
+
     def __init__(self, was_told_to_stop: Callable[[], bool] = lambda: False) -> None:
         # Returns whether the worker was told to stop.
         self.was_told_to_stop = was_told_to_stop

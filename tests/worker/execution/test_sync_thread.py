@@ -74,14 +74,43 @@ class SyncThreadTests(Quiet, TransactionTestCase):
         self.run_jobs(self.note_driver)
         self.assert_each_had_its_own_session()
 
+    def test_nested_loop_is_refused_instead_of_hanging(self):
+        def handler(job):
+            with self.assertRaisesMessage(RuntimeError, "would deadlock"):
+                asyncio.run(sync_to_async(count)(job))
+
+        self.run_jobs(handler)
+
     def test_task_that_outlives_its_job_can_query_and_leaves_no_session(self):
-        async def follow_up():
+        async def follow_up(has_begun, jobs_have_ended):
+            has_begun.set()
             await jobs_have_ended.wait()
             self.drivers.append(await get_driver())
-            await sync_to_async(int)()
+
+        self.run_in_background(follow_up)
+        self.assert_each_had_its_own_session()
+
+    def test_task_that_outlives_its_job_finishes_its_loop(self):
+        async def export(has_begun, jobs_have_ended):
+            async for group in Group.objects.aiterator(chunk_size=1):
+                has_begun.set()
+                await jobs_have_ended.wait()
+                names.append(group.name)
+
+        names = []
+        Group.objects.bulk_create(Group(name=name) for name in "abc")
+        self.run_in_background(export)
+        self.assertCountEqual(names, "abcabc")
+
+    def run_in_background(self, function):
+        """Run jobs that each start a task on a loop of the project's, and wait for those tasks."""
 
         def handler(job):
-            tasks.append(asyncio.run_coroutine_threadsafe(follow_up(), loop))
+            has_begun = threading.Event()
+            tasks.append(
+                asyncio.run_coroutine_threadsafe(function(has_begun, jobs_have_ended), loop)
+            )
+            self.assertTrue(has_begun.wait(DEADLINE))
 
         tasks, jobs_have_ended = [], asyncio.Event()
         with closing(asyncio.new_event_loop()) as loop:
@@ -95,7 +124,6 @@ class SyncThreadTests(Quiet, TransactionTestCase):
             finally:
                 loop.call_soon_threadsafe(loop.stop)
                 thread.join()
-        self.assert_each_had_its_own_session()
 
     def test_each_handler_is_warned_of_once(self):
         for handler in (count, exists):

@@ -49,14 +49,17 @@ class Iterators:
     """
 
     def __init__(self, connection: Any) -> None:
-        self._closers: set[Callable[[], None]] = set()
+        self._connection = connection
+        # The function that closes each cursor, and whether the cursor began in a transaction.
+        self._closers: dict[Callable[[], None], bool] = {}
         self._django_chunked_cursor = connection.chunked_cursor
         connection.chunked_cursor = self.chunked_cursor
 
     def chunked_cursor(self) -> Any:
         """Return a cursor for iterator()."""
         wrapper = self._django_chunked_cursor()
-        self._closers.add(close := partial(wrapper.close))
+        close = partial(wrapper.close)
+        self._closers[close] = not self._connection.autocommit
         wrapper.close = partial(self._close_once, close)
         return wrapper
 
@@ -64,14 +67,12 @@ class Iterators:
         """Return whether a loop is unfinished."""
         return bool(self._closers)
 
-    def close(self) -> None:
-        """Close the cursors now."""
-        for close in self._closers.copy():
-            self._close_once(close)
+    def close(self, *, may_go_on: bool = False) -> None:
+        """Close the cursors. If their loops may go on, close only those of ended transactions."""
+        for close, was_in_transaction in self._closers.copy().items():
+            if was_in_transaction or not may_go_on:
+                self._close_once(close)
 
     def _close_once(self, close: Callable[[], None]) -> None:
-        try:
-            self._closers.remove(close)
-        except KeyError:
-            return
-        close()
+        if self._closers.pop(close, None) is not None:
+            close()
