@@ -18,7 +18,7 @@ from django_nobroker import (
     conf,
     policy,
 )
-from django_nobroker.gates import Gates
+from django_nobroker.gates import Gates, combine
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates.keys import Keys
 
@@ -139,11 +139,15 @@ class EnqueueTests(GatesMixin, TestCase):
 
 
 class ManyKeysTests(SimpleTestCase):
-    def test_job_can_have_up_to_fifty_limits(self):
-        limits = [Limit(1, key=f"account:{number}") for number in range(51)]
-        self.assertEqual(len(Gates(limit=limits[:50]).limits), 50)
-        with self.assertRaisesMessage(QueueError, "limit lists 51 keys"):
-            Gates(limit=limits)
+    def test_job_can_have_up_to_ten_limits_and_rates(self):
+        limits = [Limit(1, key=f"account:{number}") for number in range(10)]
+        self.assertEqual(len(combine(None, {"limit": limits}).limits), 10)
+        with self.assertRaisesMessage(QueueError, "at most 10 limits and rates, not 11"):
+            policy(limit=limits, rate=Rate(1))
+
+    def test_stored_job_with_more_can_be_read(self):
+        stored = {"limit": [{"count": 1, "key": str(number)} for number in range(50)]}
+        self.assertEqual(len(Gates.from_json(stored).limits), 50)
 
 
 class SentinelTests(SimpleTestCase):

@@ -152,7 +152,9 @@ class LimitTests(GatesMixin, TestCase):
         self.assertEqual([job.created for job in jobs], [True, False])
         self.assertEqual(Ticket.objects.count(), 1)
 
-    @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"limit": Limit(1)}}}})
+    @override_settings(
+        NOBROKER={"QUEUES": {"default": {"GATES": {"limit": Limit(1)}, "OWN_GATES": "replace"}}}
+    )
     def test_queue_gates_apply_unless_the_job_overrides_them(self):
         self.queue.enqueue("a")
         self.queue.enqueue("b", rate=Rate(5))

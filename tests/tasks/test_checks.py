@@ -3,20 +3,27 @@
 import sys
 import tempfile
 from pathlib import Path
-from unittest import skipIf
+from types import ModuleType
+from unittest import mock, skipIf
 
 import django
+from django.conf import settings
 from django.core.checks import run_checks
 from django.test import SimpleTestCase, TransactionTestCase, tag
 from django.test.utils import extend_sys_path
 
-from django_nobroker import Job, Limit, Queue
+from django_nobroker import Job, Limit, Queue, task
 from django_nobroker.db.clock import Ahead
 from django_nobroker.tasks import FRAMEWORK
 from tests.support.processes import finish, spawn
 from tests.support.rows import alter, seen_expired
 from tests.support.work import states
 from tests.task_samples import add
+
+
+@task
+def count_stock(warehouse): ...
+
 
 MODULE = f"""
 from dataclasses import dataclass
@@ -123,6 +130,26 @@ class PolicyCheckTests(SimpleTestCase):
         with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
             self.assertEqual(self.check("limit=Limit(1, key='{email}')", "email"), "")
             self.assertIn("E055", self.check("limit=Limit(1, key='{host}')", "host"))
+
+    def test_own_limit_beside_another_of_the_queue_needs_own_gates(self):
+        gates = {"limit": Limit(2, key="erp")}
+        with self.settings(NOBROKER={"GATES": gates}):
+            self.assertRegex(self.check("limit=Limit(1)"), "E070.*tasks.sample.*OWN_GATES")
+            for option in ("limit=False", "limit=Limit(2, key='erp')", "rate=Rate(1)"):
+                self.assertNotIn("checked.tasks.sample has", self.check(option))
+        with self.settings(NOBROKER={"GATES": gates, "OWN_GATES": "add"}):
+            self.assertEqual(self.check("limit=Limit(1)"), "")
+
+    def test_key_of_a_queue_that_fits_none_of_its_tasks_is_reported(self):
+        backends = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"], "QUEUES": []}}
+        for key, count in (("{warehouse}", 0), ("{wearhouse}", 1)):
+            queues = {"stock": {"GATES": {"ordered": key}}}
+            with self.settings(NOBROKER={"QUEUES": queues}, TASKS=backends):
+                module = ModuleType("stock")
+                module.count = count_stock.using(queue_name="stock")
+                with mock.patch.dict(sys.modules, stock=module):
+                    found = [one for one in run_checks() if one.id == "nobroker.W070"]
+            self.assertEqual([key in one.msg for one in found], [True] * count)
 
     def test_more_waits_than_the_queues_attempts_are_reported(self):
         self.assertRegex(self.check("backoff=[60] * 21"), "W012.*Set max_attempts to 22")

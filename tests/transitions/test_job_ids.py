@@ -13,6 +13,7 @@ from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import advance, run_due
 from tests.support.commands import nobroker
 from tests.support.work import Quiet, fresh
+from tests.support.workbench import Bench
 
 if SUPPORTED:
     from tests.task_samples import add, echo
@@ -164,3 +165,36 @@ class ArgumentTests(TestCase):
         add.using(job_id="key").enqueue(1)
         with self.assertNoLogs("django_nobroker", "WARNING"):
             add.using(job_id="key").enqueue(b=0, a=1)
+
+
+class PrefetchedTests(Quiet, TestCase):
+    def setUp(self):
+        super().setUp()
+        self.bench = Bench()
+        Queue().enqueue("old", job_id="invoice")
+
+    def give_back(self, claimed):
+        self.bench.finish(*claimed, seconds=None)
+
+    def is_replaced(self):
+        Job.objects.all().cancel()
+        return Queue().enqueue("new", job_id="invoice").created
+
+    def test_job_that_was_given_back_is_replaced(self):
+        self.give_back(self.bench.claimer.claim())
+        self.assertEqual(Job.objects.get().fence, 2)
+        self.assertTrue(self.is_replaced())
+
+    def test_job_that_was_cancelled_before_it_was_given_back_is_replaced(self):
+        claimed = self.bench.claimer.claim()
+        self.assertEqual(Job.objects.filter(state="leased").cancel(), 1)
+        self.give_back(claimed)
+        self.assertTrue(self.is_replaced())
+
+    def test_job_that_has_run_before_keeps_its_key(self):
+        Queue().lease_one()
+        Job.objects.all().cancel()
+        Job.objects.all().retry()
+        self.give_back(self.bench.claimer.claim())
+        self.assertEqual(Job.objects.get().fence, 4)
+        self.assertFalse(self.is_replaced())

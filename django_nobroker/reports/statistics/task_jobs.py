@@ -14,7 +14,7 @@ from django.db.models import Count, Q, Value
 
 from ... import conf
 from ...models import Job, JobQuerySet, State, TaskTotal
-from ..jobs.states import CONDITIONS, Status, stored_as
+from ..jobs.states import CONDITIONS, WAITING, Status, stored_as
 from ..search.selection import select
 
 # The statuses that are counted, by their stored state.
@@ -75,5 +75,6 @@ def known_names(alias: str) -> set[str]:
 def _newest(alias: str, state: str, limit: int | None) -> Q:
     """Return the condition for about the newest `limit` jobs in a state; empty if that is all."""
     column = "pk" if state == State.READY else "finished_at"
-    cutoff = limit and select(alias, state=state).values_list(column, flat=True)[limit:].first()
+    jobs = select(alias, state=WAITING if state == State.READY else state)
+    cutoff = limit and jobs.values_list(column, flat=True)[limit:].first()
     return Q((f"{column}__gte", cutoff)) if cutoff else Q()
