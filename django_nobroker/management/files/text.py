@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Iterator
+from itertools import takewhile
 from json import JSONDecodeError, JSONDecoder, detect_encoding
 from typing import IO, Any
 
@@ -13,6 +14,8 @@ from django_nobroker.values.payloads import MAX_BYTES
 
 NOT_BLANK = re.compile(r"\S")
 DECODER = JSONDecoder()
+# The characters of a JSON document, which takes about ten times as many bytes of memory.
+MAX_DOCUMENT = 64 * 2**20
 
 
 class Text:
@@ -66,7 +69,14 @@ class Text:
 
     def json_items(self) -> Iterator[tuple[str, Any]]:
         """Yield the place and the value of each item of a list, or else of each top-level value."""
-        text = "".join(self.pieces()).rstrip()
+        start = self.characters
+        pieces = takewhile(lambda _: self.characters - start <= MAX_DOCUMENT, self.pieces())
+        text = "".join(pieces).rstrip()
+        if self.characters - start > MAX_DOCUMENT:
+            raise QueueError(
+                f"A JSON list or document may have at most {MAX_DOCUMENT:,} characters. Save it as "
+                "JSON Lines, with one job on each line, and pass --format jsonl."
+            )
         values = []
         end = 0
         while found := NOT_BLANK.search(text, end):
