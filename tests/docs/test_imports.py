@@ -143,9 +143,21 @@ result = [
                 self.assertIn(file.reason, str(status.get("reason") or status["errors"]))
         self.assertEqual(self.states(), {"done": 2 * len(FILES)})
 
+    def test_uploads_with_one_name_stay_apart_on_a_storage_that_overwrites(self):
+        self.begin({'/ "private")': '/ "private", allow_overwrite=True)'})
+        emails, header = self.script("""
+ann = upload(b"email,name\\nann@example.com,Ann")
+upload(b"email,name\\nbob@example.com,Bob", "bob")
+run_due(raise_errors=True)
+emails = list(ann.contact_set.values_list("email", flat=True))
+result = emails, client().get(f"/uploads/{ann.pk}/file/")["Content-Disposition"]
+""")
+        self.assertEqual(emails, ["ann@example.com"])
+        self.assertIn('"contacts.csv"', header)
+
     def test_export_keeps_formulas_as_text_and_only_the_owner_gets_a_file(self):
         self.begin(SMALL_CHUNKS)
-        names = ["=1+1", "+49", "-2", "@A1", "Zoë", "a=b"]
+        names = ["=1+1", "+49", "-2", "@A1", "Zoë", "a=b", "a;=1"]
         lines = ["email,name", *(f"u@example.com,{name}" for name in names)]
         content = "\n".join(lines).encode()
         early, text, empty, codes = self.script(f"""
@@ -165,7 +177,7 @@ texts = client().get(url).getvalue().decode(), client("eve").get(empty_url).getv
 result = early, *texts, codes
 """)
         cells = [line.partition(",")[2] for line in text.splitlines()]
-        self.assertEqual(cells, ["name", "'=1+1", "'+49", "'-2", "'@A1", "Zoë", "a=b"])
+        self.assertEqual(cells, ["name", "'=1+1", "'+49", "'-2", "'@A1", "Zoë", "a=b", "a;'=1"])
         self.assertEqual(empty, "\ufeffemail,name\r\n")
         self.assertEqual((early, codes), (404, [[200] * 4, [404] * 4, [302] * 4]))
         folders = {path.relative_to(self.root).parts[:2] for path in self.root.rglob("*.csv")}
