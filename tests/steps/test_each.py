@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from datetime import timedelta
+from unittest import mock
 
 from django.db import IntegrityError, transaction
 from django.db.models import Count, F
@@ -11,8 +12,9 @@ from django.utils import timezone
 from django_nobroker import Queue, Retry, policy
 from django_nobroker.exceptions import LeaseLost
 from django_nobroker.models import Step
+from django_nobroker.steps.keyset import Keyset
 from django_nobroker.testing import run_due, run_interrupted
-from tests.support.work import Quiet, fresh
+from tests.support.work import Quiet, fresh, work
 
 from .tables import ChildRow, CompositeRow, Detail, Row, Tables, UUIDRow, counts, increment
 
@@ -210,7 +212,8 @@ class LeavingTests(EachTestCase):
                         Row.objects.create(id=row.pk)
 
         self.run_job(handler, "dead", max_attempts=1)
-        self.assertEqual((counts(), Step.objects.count()), ([0] * 10, 0))
+        step = Step.objects.get()
+        self.assertEqual((counts(), step.rows_done, step.value), ([0] * 10, 0, None))
 
     def test_lost_lease_rolls_back(self):
         queue = Queue()
@@ -291,3 +294,38 @@ class MisuseTests(EachTestCase):
         orderings = iter(["pk", "-pk"])
         job = self.run_job(lambda job: looping(Row.objects.order_by(next(orderings)))(job), "dead")
         self.assertIn("direction has changed", job.last_error)
+
+
+class CountTests(EachTestCase):
+    def run_twice(self, handler, count):
+        """Let a job fail, and run it again; return the total that it had stored in between."""
+        with mock.patch.object(Keyset, "count", side_effect=count) as counted:
+            job = self.run_job(handler, "ready", run=self.run_once, max_attempts=2)
+            total = Step.objects.get().rows_total
+            self.assertEqual(job.attempts, 1)
+            Queue().jobs.run_now()
+            run_due("default", handler)
+        self.assertEqual((fresh(job).state, counts(), counted.call_count), ("done", [1] * 10, 1))
+        return total
+
+    def run_once(self, queue, handler):
+        return work(handler, max_jobs=1)
+
+    def test_count_that_fails_is_not_repeated(self):
+        self.assertEqual(self.run_twice(looping(Row.objects.all()), TimeoutError), 0)
+
+    def test_count_is_kept_if_the_first_chunk_fails(self):
+        def body(row):
+            increment(row)
+            if errors:
+                raise errors.pop()
+
+        errors = [TimeoutError()]
+        self.assertEqual(self.run_twice(looping(Row.objects.all(), body), [10]), 10)
+
+    def test_stored_count_gives_no_attempt_back(self):
+        def body(row):
+            raise Retry(delay=0)
+
+        job = self.run_job(looping(Row.objects.all(), body), "dead", run=run_due, max_attempts=3)
+        self.assertEqual(job.failed_attempts.count(), 3)
