@@ -1,7 +1,9 @@
 """`manage.py check` finds mistakes in tasks that nothing has imported yet."""
 
+import json
 import sys
 import tempfile
+from itertools import product
 from pathlib import Path
 from unittest import skipIf
 
@@ -10,9 +12,14 @@ from django.core.checks import run_checks
 from django.test import SimpleTestCase, TransactionTestCase, tag
 from django.test.utils import extend_sys_path
 
-from django_nobroker import Job, Limit, Queue
+from django_nobroker import Job, Limit, Queue, conf
 from django_nobroker.db.clock import Ahead
+from django_nobroker.gates import Gates
+from django_nobroker.masking.masks import secrets_in
+from django_nobroker.models.tickets import shown
 from django_nobroker.tasks import FRAMEWORK
+from django_nobroker.tasks.shown_keys import check_shown_keys
+from django_nobroker.transitions.gates.keys import Keys
 from tests.support.processes import finish, spawn
 from tests.support.rows import alter, seen_expired
 from tests.support.work import states
@@ -109,6 +116,26 @@ class PolicyCheckTests(SimpleTestCase):
         gates = {"limit": Limit(2, key="erp")}
         with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
             self.assertRegex(self.check("limit=Limit(1, key='erp')"), "2 in queue mail, 1 in")
+
+    def test_key_that_shows_a_masked_argument_is_an_error(self):
+        for gate in ("limit=Limit(1, 'cart:{session_key}')", "ordered='{cart[session_key]}'"):
+            found = self.check(gate, "session_key, cart")
+            self.assertRegex(found, "E059.*tasks.sample shows the masked argument .*session_key")
+        with self.settings(NOBROKER={"GATES": {"ordered": "{session_key}"}}):
+            self.assertRegex(self.check(""), "E059.*the GATES setting")
+
+    def test_key_is_an_error_exactly_if_it_shows_what_the_payload_hides(self):
+        value, leaks = "k7m2x9q4w8z1c5v3b6n0", set()
+        names = ("shop", "cart_key", "password", "api_key", "otp", "session_key", "signing_key")
+        for words, name, start in product(({}, {"SECRET_KEYS": ["iban"]}), names, ("c:", "token=")):
+            with self.subTest(words=words, name=name, start=start), self.settings(NOBROKER=words):
+                key = f"{start}{{{name}}}"
+                keys = Keys({"task": "", "queue": "default"})
+                gate = keys.gate("ordered", key, json.dumps({name: value}))
+                is_masked = bool(secrets_in({name: value}, conf.current().secret_keys))
+                leaks.add(is_leak := is_masked and value in shown(gate))
+                self.assertEqual(any(check_shown_keys({"a task": Gates(ordered=key)})), is_leak)
+        self.assertEqual(leaks, {False, True})
 
     def test_same_count_or_another_key_is_no_conflict(self):
         for gate in (
