@@ -124,3 +124,36 @@ class LoaddataTests(WorkflowMixin, TransactionTestCase):
                 highest = self.load(change)
                 self.assertGreater(self.queue.enqueue("new").id, highest)
                 self.assertFalse(Job.objects.filter(pk=highest).exists())
+
+    def dump(self, *labels):
+        path = str(Path(self.enterContext(tempfile.TemporaryDirectory()), "dump.json"))
+        call_command("dumpdata", *labels, output=path)
+        return path
+
+    def test_fixture_may_not_overwrite_another_job_with_gates_or_checkpoints(self):
+        for name, add_part in {
+            "ticket": lambda pk: Ticket.objects.create(job=pk, gate="unique:a", kind="unique"),
+            "step": lambda pk: Step.objects.create(job_id=pk, name="sent", kind="step"),
+        }.items():
+            with self.subTest(name):
+                job = self.queue.enqueue("invoice")
+                path = self.dump("nobroker.job")
+                Job.objects.filter(pk=job.pk).update(payload_text='"rebuild"')
+                add_part(job.pk)
+                with self.assertRaisesRegex(QueueError, f"job {job.pk} .* raw"):
+                    call_command("loaddata", path, verbosity=0)
+                self.assertEqual(Job.objects.get(pk=job.pk).payload, "rebuild")
+
+    def test_fixture_may_not_overwrite_a_ticket_of_another_job(self):
+        self.queue.enqueue("a", limit=Limit(1))
+        path = self.dump("nobroker.ticket")
+        Ticket.objects.update(job=self.queue.enqueue("b").pk)
+        with self.assertRaisesMessage(QueueError, "mix up"):
+            call_command("loaddata", path, verbosity=0)
+
+    @not_on_citus("loaddata cannot reset the sequences of a distributed schema")
+    def test_fixture_loads_over_its_own_jobs(self):
+        job = self.queue.enqueue("a", limit=Limit(1))
+        Step.objects.create(job_id=job.pk, name="sent", kind="step")
+        call_command("loaddata", self.dump("nobroker"), verbosity=0)
+        self.assertEqual([leased.pk for leased in self.queue.lease(2)], [job.pk])
