@@ -200,6 +200,16 @@ class StatsTests(TestCase):
         line = next(line for line in self.said().splitlines() if line.startswith("mail"))
         self.assertEqual(line.split()[1:10], list("110001014"))
 
+    def test_json_tells_the_kinds_of_delayed_jobs_apart(self):
+        queue = Queue("mail")
+        parent = queue.enqueue("fails")
+        queue.nack(queue.lease_one(), error="down", delay=HOUR)
+        queue.enqueue_many(range(2), delay=HOUR)
+        queue.enqueue_many(range(3), after=parent)
+        report = self.reports()["mail"]
+        names = ("retrying", "scheduled", "blocked", "delayed")
+        self.assertEqual([report[name] for name in names], [1, 2, 3, 6])
+
     def test_notes_explain_why_a_queue_waits(self):
         Queue("mail").enqueue(1)
         transitions.pause("default", "mail", by="ada")
