@@ -11,11 +11,13 @@ from django_nobroker.db.clock import Ahead
 from django_nobroker.transitions.gates import admission
 from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.withholding import Withholding
+from tests.support.preparing import also_prepared
 from tests.support.workflows import SHOP
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
 
+@also_prepared
 class BoundTests(GatesMixin, TestCase):
     def setUp(self):
         super().setUp()

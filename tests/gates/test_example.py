@@ -7,6 +7,7 @@ from django.test import TestCase
 
 from django_nobroker import Job, Limit, Queue
 from django_nobroker.models import Ticket
+from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
 
 from .base import GatesMixin, admit, free_worker
@@ -25,6 +26,7 @@ def cells():
     return [*found, ", ".join(ticket.gate or ticket.kind for ticket in others)]
 
 
+@also_prepared
 class ExampleTests(Quiet, GatesMixin, TestCase):
     def test_table_shows_the_rows_after_each_step(self):
         text = PAGE.read_text(encoding="utf-8")

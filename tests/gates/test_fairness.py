@@ -14,6 +14,7 @@ from django_nobroker.transitions.gates.admission import run_round
 from django_nobroker.transitions.gates.changes import Changes
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.transitions.moves import RELEASE, Settlement
+from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
 from tests.support.workflows import SHOP
 
@@ -33,6 +34,7 @@ class DrainMixin(GatesMixin):
         return payloads
 
 
+@also_prepared
 @tag("exhaustive", "locks")
 class OrderTests(DrainMixin, TestCase):
     @tag("exhaustive")
@@ -171,6 +173,7 @@ class OrderTests(DrainMixin, TestCase):
         self.assertAlmostEqual(waited(second), HOUR, delta=HOUR / 4)
 
 
+@also_prepared
 class ListTests(DrainMixin, TestCase):
     def test_every_key_of_a_list_applies(self):
         limits = [SHOP, Limit(3, key="erp")]
@@ -217,6 +220,7 @@ class ListTests(DrainMixin, TestCase):
             self.assertFalse(self.queue.enqueue("b", limit=[]).gated)
 
 
+@also_prepared
 @tag("exhaustive", "locks")
 class OvertakenTests(Quiet, GatesMixin, TestCase):
     """The keys of the job "both" are never free at the same moment."""
@@ -331,6 +335,7 @@ class OvertakenTests(Quiet, GatesMixin, TestCase):
         self.finish("later")
 
 
+@also_prepared
 @tag("exhaustive", "locks")
 class PausedQueueTests(Quiet, GatesMixin, TestCase):
     def setUp(self):
@@ -368,6 +373,7 @@ class PausedQueueTests(Quiet, GatesMixin, TestCase):
         self.assertFalse(Ticket.objects.filter(gate="queue:news").exists())
 
 
+@also_prepared
 @tag("exhaustive", "locks")
 class UnclaimedTests(Quiet, GatesMixin, TestCase):
     ERP = Limit(1, key="erp")
@@ -490,6 +496,7 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         self.assertEqual([record.queue for record in logs.records], ["news"])
 
 
+@also_prepared
 class RateTests(GatesMixin, TestCase):
     def test_running_job_frees_its_slot_after_the_period(self):
         self.queue.enqueue_many("abc", rate=Rate(1, per=60))
@@ -528,6 +535,7 @@ class RateTests(GatesMixin, TestCase):
             elapse(6)
 
 
+@also_prepared
 class UpgradeTests(DrainMixin, TestCase):
     @tag("exhaustive", "locks")
     def test_jobs_blocked_by_0_3_run_fairly(self):

@@ -11,6 +11,7 @@ from django_nobroker import Job, Limit, Rate, Unique, task, transitions
 from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import Attempt, KeyControl, Ticket
 from django_nobroker.transitions.gates import holding
+from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -50,6 +51,7 @@ def numbers_of(jobs):
     return sorted(job.payload["args"][0] for job in jobs)
 
 
+@also_prepared
 @tag("writes")
 class HeldWithGatesTests(Quiet, GatesMixin, TestCase):
     def start(self):

@@ -10,11 +10,13 @@ from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
 from django_nobroker.db.clock import Now
 from django_nobroker.models import Ticket
 from django_nobroker.transitions.gates import reservations
+from tests.support.preparing import also_prepared
 from tests.support.rows import alter, bring_forward, expire
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
 
 
+@also_prepared
 class LimitTests(GatesMixin, TestCase):
     def test_a_finished_job_frees_its_slot(self):
         self.queue.enqueue_many(range(4), limit=Limit(2))
@@ -167,6 +169,7 @@ class LimitTests(GatesMixin, TestCase):
         self.assert_states(jobs, "done", "ready", "blocked")
 
 
+@also_prepared
 class RateTests(GatesMixin, TestCase):
     def test_rate_uses_a_sliding_window(self):
         rate = Rate(2, per=timedelta(hours=1))
@@ -201,6 +204,7 @@ class RateTests(GatesMixin, TestCase):
         self.lease()
 
 
+@also_prepared
 class OrderTests(GatesMixin, TestCase):
     def test_priority_and_retries_do_not_reorder(self):
         self.queue.enqueue("a", ordered="key")
@@ -228,6 +232,7 @@ class OrderTests(GatesMixin, TestCase):
         self.finish("a2", "c1")
 
 
+@also_prepared
 class HeadOfLineTests(GatesMixin, TestCase):
     def test_retrying_job_keeps_its_key_when_an_earlier_one_returns(self):
         first, _ = self.queue.enqueue_many("ab", ordered="line")

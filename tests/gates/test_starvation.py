@@ -9,6 +9,7 @@ from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, Rate, Unique
 from django_nobroker.models import KeyControl, Ticket, WorkerProcess
+from tests.support.preparing import also_prepared
 
 from .base import admit, rows, seeds
 from .simulation import TICK, SimulationMixin
@@ -28,6 +29,7 @@ def enqueue(queue, keys=(), *, count=1, seconds=0, priority=0):
     )
 
 
+@also_prepared
 class BusyQueueTests(SimulationMixin, TestCase):
     def starts(self, queue, count, *, ticks=100):
         """Run until `count` more jobs of a queue have started; return them."""

@@ -15,6 +15,7 @@ from django_nobroker.reports.task_controls import held_tasks, hold_of
 from django_nobroker.testing import run_due
 from django_nobroker.transitions.gates import holding
 from django_nobroker.transitions.gates.controls import forget_keys
+from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -62,6 +63,7 @@ class TaskCase(Quiet, GatesMixin, TestCase):
         return [charge.using(**options).enqueue(name) for name in names]
 
 
+@also_prepared
 @tag("exhaustive", "locks", "writes")
 class PauseTests(TaskCase):
     def test_only_the_paused_task_waits(self):
@@ -168,6 +170,7 @@ class PauseTests(TaskCase):
         self.assertIn("paused by ann 2 h", hold.description)
 
 
+@also_prepared
 @tag("exhaustive", "locks")
 class ThrottleTests(TaskCase):
     def test_throttle_ends_a_pause(self):
@@ -211,6 +214,7 @@ class ThrottleTests(TaskCase):
         self.leased("b")
 
 
+@also_prepared
 @tag("exhaustive")
 class OtherGatesTests(TaskCase):
     def setUp(self):

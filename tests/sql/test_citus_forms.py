@@ -19,6 +19,7 @@ from django_nobroker.transitions import correct, moves, steps
 from django_nobroker.transitions.gates import joining
 from tests.support.citus import not_on_citus
 from tests.support.logs import logger, ran, store_logs
+from tests.support.preparing import needs_preparing
 from tests.support.reports import count_attempts
 from tests.task_samples import add
 
@@ -157,6 +158,16 @@ class RefusedFormsTests(TestCase):
                 self.assertEqual(queue.jobs.retry(delay=600, spread=60), 4)
                 self.assertEqual(queue.jobs.run_now(), 4)
                 queue.purge()
+
+    @needs_preparing
+    def test_combined_statements_of_a_round_and_an_ack(self):
+        job = Queue().enqueue({})
+        placed = [(job.pk, 0, "2030-01-02 03:04:05+00:00")]
+        updated = {1: {"state": "done", "result": sql.JobResult(9)}, 2: {"check_at": None}}
+        with self.assertAccepted():
+            sql.combined.write(connection, updated, [3], moves.PLACE, placed)
+        with self.assertAccepted():
+            sql.combined.move_with_event(connection, moves.ACK, (job.pk, 1, "null"), "done")
 
     def test_holding_the_jobs_of_a_task(self):
         for _ in range(3):

@@ -1,18 +1,22 @@
 """A worker's own connection on the test's thread, and what the server has prepared for it."""
 
+import sys
 from contextlib import closing, contextmanager
 from unittest import mock, skipUnless
 
 from django.db import connection, connections
+from django.test import tag
 
 from django_nobroker import sql
+from django_nobroker.sql.base import IDLE_TIMEOUT
 from django_nobroker.sql.preparing import Preparer
+from tests.support import citus
 from tests.support.statements import execute
 
-needs_preparing = skipUnless(
-    sql.dialect(connection).name == "PostgreSQL" and connection.Database.__name__ == "psycopg",
-    "only PostgreSQL with psycopg 3 prepares",
+CAN_PREPARE = (
+    sql.dialect(connection).name == "PostgreSQL" and connection.Database.__name__ == "psycopg"
 )
+needs_preparing = skipUnless(CAN_PREPARE, "only PostgreSQL with psycopg 3 prepares")
 
 
 @contextmanager
@@ -34,3 +38,26 @@ def prepared():
     return execute(
         "SELECT name, statement, cardinality(parameter_types) FROM pg_prepared_statements"
     )
+
+
+class Preparing:
+    """Mixin for a TestCase: sends what a worker's session sends, inside the test's transaction."""
+
+    def setUp(self):
+        preparer = Preparer()
+        preparer._session, preparer.is_repeatable = connection.connection, True
+        own = connections["default"]
+        self.enterContext(mock.patch.object(own, "_nobroker_preparer", preparer, create=True))
+        self.enterContext(mock.patch.object(sql.combined, "can_begin_round", return_value=True))
+        # The settings of a round last until the test ends, and a test may be idle for long.
+        patient = sql.combined._CONFIGURE.replace(f"'{IDLE_TIMEOUT}s'", "'0'")
+        self.enterContext(mock.patch.object(sql.combined, "_CONFIGURE", patient))
+        super().setUp()
+
+
+def also_prepared(case):
+    """Class decorator: where workers prepare, repeat a TestCase as `Prepared<name>` with them."""
+    if CAN_PREPARE and not citus.WORKERS:
+        twin = type(f"Prepared{case.__name__}", (Preparing, case), {"__module__": case.__module__})
+        setattr(sys.modules[case.__module__], twin.__name__, tag("locks")(twin))
+    return case

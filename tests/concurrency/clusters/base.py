@@ -51,6 +51,8 @@ class ClusterTestCase(SimpleTestCase):
 
     # Directories to search for programs, before PATH.
     places = ()
+    # Replaces keys of NOBROKER.
+    nobroker = {}
 
     def setUp(self):
         self.folder = Path(tempfile.mkdtemp(prefix="nobroker-cluster-"))
@@ -85,6 +87,7 @@ class ClusterTestCase(SimpleTestCase):
         env = environment() | {
             "DJANGO_SETTINGS_MODULE": f"{__package__}.settings",
             "CLUSTER_DATABASE": json.dumps(self.database),
+            "CLUSTER_NOBROKER": json.dumps(self.nobroker),
             "CLUSTER_NOTES": str(self.folder),
         }
         log = self.folder / f"program-{len(self.programs)}.log"

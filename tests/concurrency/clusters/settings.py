@@ -14,4 +14,4 @@ NOBROKER = {
         for name in ("atomic", "limited", "ordered", "tick", "reader", "locker")
     },
     "PERIODIC": {"tick": {"queue": "tick", "every": 1}},
-}
+} | json.loads(os.environ["CLUSTER_NOBROKER"])
