@@ -12,7 +12,6 @@ from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit, Queue, QueueError, Rate, Unique, transitions
 from django_nobroker.models import KeyControl, QueueControl, Ticket
-from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
 
 from .base import HOUR, admit, elapse, seeds
@@ -61,7 +60,6 @@ class HistoryTestCase(Quiet, TestCase):
         return Queue(queue).lease(count)
 
 
-@also_prepared
 class ProgressTests(HistoryTestCase):
     @tag("exhaustive")
     def test_free_slot_never_waits_beside_a_job_that_could_use_it(self):
@@ -153,7 +151,6 @@ class ProgressTests(HistoryTestCase):
         self.assertFalse(Job.objects.filter(state="ready"))
 
 
-@also_prepared
 class FairnessTests(HistoryTestCase):
     @tag("exhaustive")
     def test_first_job_of_a_new_key_is_overtaken_a_bounded_number_of_times(self):
@@ -191,7 +188,6 @@ class FairnessTests(HistoryTestCase):
         return job.payload
 
 
-@also_prepared
 class UniqueTests(HistoryTestCase):
     @tag("exhaustive")
     def test_every_request_is_followed_by_a_run_unless_it_expired_or_was_cancelled(self):

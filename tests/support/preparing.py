@@ -56,8 +56,17 @@ class Preparing:
 
 
 def also_prepared(case):
-    """Class decorator: where workers prepare, repeat a TestCase as `Prepared<name>` with them."""
+    """Class decorator: where workers prepare, repeat a TestCase as `Prepared<name>` with them.
+
+    It leaves out the exhaustive methods that aren't tagged for servers.
+    """
     if CAN_PREPARE and not citus.WORKERS:
-        twin = type(f"Prepared{case.__name__}", (Preparing, case), {"__module__": case.__module__})
+        long = [name for name in vars(case) if _tags(case, name) == {"exhaustive"}]
+        members = dict.fromkeys(long) | {"__module__": case.__module__}
+        twin = type(f"Prepared{case.__name__}", (Preparing, case), members)
         setattr(sys.modules[case.__module__], twin.__name__, tag("locks")(twin))
     return case
+
+
+def _tags(case, name):
+    return getattr(getattr(case, name), "tags", None)

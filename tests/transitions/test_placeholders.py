@@ -1,15 +1,17 @@
 """Placeholders in a `job_id` and a subject."""
 
+import random
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest import mock, skipIf, skipUnless
+from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Permission, User
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
+from django_nobroker.db.clock import Ahead
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import job_ids
 from tests.support.commands import as_json
@@ -63,18 +65,43 @@ class JobIdTests(TestCase):
 
     def test_enqueue_many_returns_a_job_that_took_a_key_since_it_looked(self):
         second = digest.enqueue(2)
-        with mock.patch.object(job_ids, "are_free", return_value=[True] * 3), Batch() as batch:
+        outdated = [job_ids.Use.FREE] * 3, {}
+        with mock.patch.object(job_ids, "plan", return_value=outdated), Batch() as batch:
             results = digest.using(batch=batch).enqueue_many(USERS)
         self.assertEqual(stored("job_id"), ["digest:2", "digest:1", "digest:3"])
         self.assertEqual((results[1].id, batch.progress().total), (second.id, 3))
 
+    def test_enqueue_many_does_the_same_as_single_calls(self):
+        def history(enqueue_all, numbers):
+            with transaction.atomic():
+                ids = [digest.enqueue(n).id for n in range(0, 20, 2)]
+                Job.objects.filter(pk__in=ids[:3]).cancel()
+                Job.objects.filter(pk__in=ids[3:5]).update(expires_at=Ahead(-60))
+                Job.objects.filter(pk__in=ids[5:7]).update(expires_at=Ahead(3600))
+                results = enqueue_all(numbers)
+                order = stored("pk")
+                places = [order.index(int(result.id)) for result in results]
+                outcome = places, stored("job_id"), stored("state")
+                transaction.set_rollback(True)
+            return outcome
+
+        for seed in range(2):
+            numbers = random.Random(seed).choices(range(20), k=30)
+            self.assertEqual(
+                history(lambda some: digest.enqueue_many([([n], {}) for n in some]), numbers),
+                history(lambda some: [digest.enqueue(n) for n in some], numbers),
+            )
+
     @needs_own_sql
-    @skipIf(connection.vendor == "mysql", "MySQL inserts each key under a lock of its own")
-    def test_free_keys_take_no_statement_for_each_job(self):
-        with CaptureQueriesContext(connection) as queries:
-            digest.enqueue_many([([n], {}) for n in range(100)])
-        self.assertLess(len(queries), 20)
-        self.assertEqual(stored("job_id"), [f"digest:{n}" for n in range(100)])
+    def test_free_taken_and_repeated_keys_take_no_statement_for_each_job(self):
+        if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
+            self.skipTest("MySQL inserts each key under a lock of its own")
+        even, every = [*range(0, 100, 2)], [*range(100)]
+        for numbers in (even, even, every * 2):
+            with CaptureQueriesContext(connection) as queries:
+                digest.using(expires=3600).enqueue_many([([n], {}) for n in numbers])
+            self.assertLess(len(queries), 20)
+        self.assertEqual(stored("job_id"), [f"digest:{n}" for n in even + every[1::2]])
 
     @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"ordered": "{kind[shop]}"}}}})
     def test_call_that_lacks_an_argument_of_a_gate_leaves_it_to_the_others(self):
