@@ -40,6 +40,7 @@ class CombinedTests(Fast, GatesMixin, TransactionTestCase):
         """Count the statements from the ack of the first job until the next one is admitted."""
         with as_worker():
             [job] = self.queue.lease()
+            inbox.load_slots("default", [job])
             with counted() as counter:
                 self.queue.ack(job)
                 run_round("default")
