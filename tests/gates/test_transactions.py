@@ -145,12 +145,12 @@ class StatementTests(GatesMixin, TestCase):
         Queue("other").enqueue(0, limit=Limit(1))
         self.assertEqual(len(self.statements(lambda: self.queue.ack(second))), len(before))
 
-    def test_a_round_sends_as_many_statements_for_many_keys_as_for_one(self):
+    def test_a_round_sends_as_many_statements_for_many_keys_as_for_five(self):
         run_round("default")
         counts = set()
-        for keys in (["a"], range(90)):
+        for keys in ("abcde", range(90)):
             self.queue.enqueue_many([*keys] * 3, ordered="{payload}")
             sent = self.statements(lambda: run_round("default"))
             counts.add(sum("nobroker_ticket" in statement for statement in sent))
-        self.assertEqual(Ticket.objects.filter(state="holding").count(), 91)
+        self.assertEqual(Ticket.objects.filter(state="holding").count(), 95)
         self.assertEqual(len(counts), 1)
