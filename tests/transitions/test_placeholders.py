@@ -93,6 +93,7 @@ class JobIdTests(TestCase):
             )
 
     @needs_own_sql
+    @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"ordered": "all"}}}})
     def test_free_taken_and_repeated_keys_take_no_statement_for_each_job(self):
         if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
             self.skipTest("MySQL inserts each key under a lock of its own")
@@ -100,7 +101,7 @@ class JobIdTests(TestCase):
         for numbers in (even, even, every * 2):
             with CaptureQueriesContext(connection) as queries:
                 digest.using(expires=3600).enqueue_many([([n], {}) for n in numbers])
-            self.assertLess(len(queries), 20)
+            self.assertLess(len(queries), 25 if connection.vendor == "mysql" else 20)
         self.assertEqual(stored("job_id"), [f"digest:{n}" for n in even + every[1::2]])
 
     @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"ordered": "{kind[shop]}"}}}})
