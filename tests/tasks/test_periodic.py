@@ -15,11 +15,11 @@ from django_nobroker import QueueError
 from django_nobroker.values.recurrence import (
     Times,
     checked_cron,
-    checked_every,
     checked_name,
     checked_timezone,
     key_of,
     slot_of,
+    whole_seconds,
 )
 
 MINUTE = timedelta(minutes=1)
@@ -232,9 +232,9 @@ class CheckTests(SimpleTestCase):
 
     def test_intervals_are_validated(self):
         for value, seconds in ((1, 1), (60.0, 60), (timedelta(hours=1), 3600)):
-            self.assertEqual(checked_every(value, "x"), seconds)
+            self.assertEqual(whole_seconds(value, "x"), seconds)
         bad = (0, -5, 0.5, 1.5, True, "60", None, float("nan"), 2**31, timedelta(milliseconds=10))
-        self.assertEqual(len(list(self.refused(checked_every, *bad))), len(bad))
+        self.assertEqual(len(list(self.refused(whole_seconds, *bad))), len(bad))
 
     def test_time_zones_are_validated(self):
         self.assertEqual(checked_timezone("Europe/Berlin", "x"), "Europe/Berlin")
