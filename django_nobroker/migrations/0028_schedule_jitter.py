@@ -4,7 +4,7 @@ from django_nobroker.sql.migrating import RepeatableMigration
 
 
 class Migration(RepeatableMigration):
-    dependencies = [("nobroker", "0026_queue_paused_until")]
+    dependencies = [("nobroker", "0027_ticket_groups")]
 
     operations = [
         migrations.AddField(
