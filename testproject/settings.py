@@ -3,6 +3,7 @@
 NOBROKER_DEMO_DATABASE  sqlite (the default), postgresql or mysql
 NOBROKER_DEMO_DIR       where the shop keeps its files, instead of testproject/var
 JOBS_TOKEN              the bearer token for the HTTP API at /jobs/, which is closed without it
+SHOP_URL                where the shop is served, for the links in its mails
 SHOP_WEBHOOK_URL        where orders are announced; `manage.py warehouse` listens there
 SHOP_LLM_URL            the language model's API; `manage.py assistant` sets it to its mock
 """
@@ -123,6 +124,8 @@ NOBROKER = {
 }
 # Tasks of Django's own framework: see shop/tasks.py. An empty QUEUES allows every name.
 TASKS = {"default": {"BACKEND": "django_nobroker.backend.NobrokerBackend", "QUEUES": []}}
+# For the links in mails.
+SHOP_URL = env("SHOP_URL", "http://127.0.0.1:8000")
 SHOP_WEBHOOK_URL = env("SHOP_WEBHOOK_URL", "http://127.0.0.1:8001/orders/")
 # The assistant needs the openai package, and is only served if there is a URL.
 LLM_URL = env("SHOP_LLM_URL")

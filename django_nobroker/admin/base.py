@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from django.contrib import admin, messages
+from django import forms
+from django.contrib import admin
 from django.contrib.admin import helpers
 from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
@@ -18,22 +19,16 @@ from django.urls import reverse
 from django.utils.encoding import escape_uri_path
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
 
 from .. import compat
 from ..reports.access import may
-from . import databases, routing
+from . import databases, routing, staleness
 from .activity import journal
 
 if TYPE_CHECKING:
     _Base = admin.ModelAdmin[Any]
 else:
     _Base = admin.ModelAdmin
-
-REPEATS_SECRET = gettext_lazy(
-    "A secret in this payload is repeated elsewhere, so editing it requires the permission to view "
-    "masked values."
-)
 
 
 def sees_secrets(request: HttpRequest) -> bool:
@@ -43,12 +38,16 @@ def sees_secrets(request: HttpRequest) -> bool:
 
 def choose_again(request: HttpRequest, address: str) -> HttpResponse:
     """Handle a GET to a POST-only view, such as the redirect after a login."""
-    messages.warning(request, _("Nothing was done. Please try again."))
+    staleness.warn_once(request, _("Nothing was done. Please try again."))
     return redirect(address)
 
 
 class ActionForm(helpers.ActionForm):
     """The action selector. django-unfold needs `x-model` to show its submit button."""
+
+    shown_at = forms.CharField(
+        label="", required=False, initial=staleness.now, widget=forms.HiddenInput
+    )
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

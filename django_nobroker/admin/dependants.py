@@ -8,43 +8,70 @@ from collections.abc import Collection
 from django.db.models import Q
 from django.utils.translation import ngettext
 
-from ..models import UNFINISHED, Job, JobQuerySet, Ticket
+from ..models import Job, JobQuerySet, State, Ticket
 from ..models.membership import Among
 from ..reports.formatting import number
 from ..transitions import dependants
+from ..transitions.gates import members
 from .display import cells
 
 # A confirmation names up to N tasks.
 MOST_NAMED = 5
+# Up to N cancelled jobs are checked for whether they can be revived.
+MOST_CHECKED = 10_000
 
 
-def doomed(jobs: JobQuerySet, gates: Collection[str] | None = None) -> Counter[str]:
-    """Count, by task, the other jobs that are cancelled if these can no longer succeed."""
+def doomed(jobs: JobQuerySet) -> int:
+    """Count the other jobs that are cancelled if these can no longer succeed."""
+    return _waiting(jobs, dependants.gates_after(jobs), [Ticket.Kind.AFTER]).total()
+
+
+def consequences(jobs: JobQuerySet, *, dooms: bool, gates: Collection[str] | None = None) -> str:
+    """Return what a confirmation says about the jobs that wait for these, or "".
+
+    With `dooms`, those that need them to succeed are cancelled. All others go on without them.
+    """
     gates = dependants.gates_after(jobs) if gates is None else gates
+    cancelled = _waiting(jobs, gates, [Ticket.Kind.AFTER]) if dooms else Counter()
+    started = _waiting(jobs, gates, Ticket.DEPENDENT) - cancelled
+    will_cancel = ngettext(
+        "This also cancels %(count)s dependent job: %(tasks)s.",
+        "This also cancels %(count)s dependent jobs: %(tasks)s.",
+        cancelled.total(),
+    )
+    will_start = ngettext(
+        "%(count)s waiting job will start once nothing else holds it: %(tasks)s.",
+        "%(count)s waiting jobs will start once nothing else holds them: %(tasks)s.",
+        started.total(),
+    )
+    return f"{_sentence(will_cancel, cancelled)} {_sentence(will_start, started)}".strip()
+
+
+def _waiting(jobs: JobQuerySet, gates: Collection[str], kinds: Collection[str]) -> Counter[str]:
+    """Count, by task, the other jobs that wait behind these gates, directly or not."""
+    others: set[int] = set()
     found: Counter[str] = Counter()
-    for ids in dependants.downstream(jobs.db, gates, [Ticket.Kind.AFTER]):
-        others = set(ids) - set(jobs.filter(Among(ids)).values_list("pk", flat=True))
-        found += _by_task(jobs.db, others, state__in=UNFINISHED)
+    for ids in dependants.downstream(jobs.db, gates, kinds):
+        # A job with several parents may be in several chunks.
+        new = set(ids) - others - set(jobs.filter(Among(ids)).values_list("pk", flat=True))
+        others |= new
+        found += _by_task(jobs.db, new, state=State.READY)
     return found
 
 
-def revived(alias: str, gates: Collection[str]) -> Counter[str]:
-    """Count, by task, the jobs behind these gates that a dependency has cancelled."""
-    return _by_task(alias, dependants.find_cancelled(alias, gates, Q()))
+def revived(alias: str, gates: Collection[str], *, with_parents: bool) -> Counter[str]:
+    """Count, by task, the jobs behind these gates that a dependency has cancelled.
 
-
-def will_cancel(tasks: Counter[str]) -> str:
-    """Return the sentence for a confirmation, or "" if there are no such jobs."""
-    text = ngettext(
-        "This also cancels %(count)s dependent job: %(tasks)s.",
-        "This also cancels %(count)s dependent jobs: %(tasks)s.",
-        tasks.total(),
-    )
-    return _sentence(text, tasks)
+    Unless their cancelled parents are retried or skipped too, the jobs behind those are left out.
+    """
+    ids = dependants.find_cancelled(alias, gates, Q())
+    if not with_parents and len(ids) <= MOST_CHECKED:
+        ids -= members.behind_cancelled(alias, ids, Ticket.DEPENDENT)
+    return _by_task(alias, ids)
 
 
 def will_revive(tasks: Counter[str]) -> str:
-    """Like `will_cancel`."""
+    """Return the sentence for a confirmation, or "" if there are no such jobs."""
     text = ngettext(
         "This also revives %(count)s cancelled job once nothing else holds it: %(tasks)s.",
         "This also revives %(count)s cancelled jobs once nothing else holds them: %(tasks)s.",

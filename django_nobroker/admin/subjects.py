@@ -22,6 +22,7 @@ from ..reports.access import is_hidden, may
 from ..reports.formatting import moment
 from ..reports.jobs.states import status_of
 from ..tasks.databases import job_databases
+from ..transitions import termination
 from ..values.keys import subject_of
 from .annotated import with_time
 from .display import cells
@@ -69,11 +70,13 @@ class RelatedJobsMixin(_Base):
         about = Job.objects.using(sql.database()).about(subject_of(obj) or "")
         read = with_time(about).defer("payload_text", "last_error", "result")
         jobs = list(read[: self.jobs_shown + 1])
+        stopping = termination.stopping_among(about.db, jobs)
         rows = [
             {
                 "job": job,
                 "work": cells.task_or_handler(job.task, job.queue),
                 "status": status_of(job, job.now),
+                "is_stopping": job.pk in stopping,
                 "url": address(self.admin_site, Job, job.pk),
                 "enqueued": moment(job.created_at, job.now),
             }

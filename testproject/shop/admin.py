@@ -1,6 +1,10 @@
 """The shop's side of the Django admin. A new picture gets new thumbnails."""
 
+import uuid
+
+from django import forms
 from django.contrib import admin
+from django.contrib.admin.helpers import ActionForm
 from django.db.models import QuerySet
 from django.forms import ModelForm
 from django.http import HttpRequest
@@ -12,12 +16,19 @@ from .models import Order, OrderLine, Product
 from .tasks import publish_prices
 
 
+class OnceActionForm(ActionForm):
+    """Has a new token on each page, by which an action recognizes a double click."""
+
+    token = forms.UUIDField(label="", initial=uuid.uuid4, required=False, widget=forms.HiddenInput)
+
+
 @admin.register(Product)
 class ProductAdmin(admin.ModelAdmin):
     list_display = ("name", "price", "picture")
     list_editable = ("price",)
     search_fields = ("name",)
     actions = ("remake",)
+    action_form = OnceActionForm
 
     def save_model(self, request: HttpRequest, obj: Product, form: ModelForm, change: bool) -> None:
         super().save_model(request, obj, form, change)
@@ -28,7 +39,8 @@ class ProductAdmin(admin.ModelAdmin):
 
     @admin.action(description="Remake the thumbnails of selected products", permissions=["change"])
     def remake(self, request: HttpRequest, products: QuerySet[Product]) -> None:
-        batch = remake_thumbnails(products, notify=request.user.email)
+        token = request.POST.get("token") or str(uuid.uuid4())
+        batch = remake_thumbnails(products, notify=request.user.email, token=token)
         self.message_user(request, f"Started batch {batch.id}. You'll get an email when it's done.")
 
 

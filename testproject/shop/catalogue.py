@@ -1,10 +1,11 @@
 """Getting products into the shop. A picture and the jobs for its thumbnails commit together."""
 
-from collections.abc import Iterable
+import uuid
 from decimal import Decimal
 
 from django.core.files import File
 from django.db import transaction
+from django.db.models import QuerySet
 
 from django_nobroker import Batch, Queue
 
@@ -29,10 +30,19 @@ def enqueue_thumbnails(product: Product, batch: Batch | None = None) -> None:
     )
 
 
-def remake_thumbnails(products: Iterable[Product], notify: str) -> Batch:
-    """Make all thumbnails of these products again, and send an email once every one is done."""
-    with Batch() as batch:
-        for product in products:
+@transaction.atomic
+def remake_thumbnails(products: QuerySet[Product], notify: str, token: str) -> Batch:
+    """Make all thumbnails of these products again, and send an email once every one is done.
+
+    A second call with the same token and products returns the batch of the first.
+    """
+    # With the locks, that call waits until the first has committed.
+    locked = list(products.select_for_update().order_by("pk"))
+    submission = uuid.uuid5(uuid.NAMESPACE_OID, f"{token}:{[product.pk for product in locked]}")
+    if started := Batch.about(f"remake:{submission}"):
+        return started[0]
+    with Batch(name="Remake thumbnails", subject=f"remake:{submission}") as batch:
+        for product in locked:
             enqueue_thumbnails(product, batch)
         email_users.using(after=batch).enqueue([notify], "Thumbnails", "All thumbnails are ready.")
     return batch

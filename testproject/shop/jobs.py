@@ -42,6 +42,8 @@ def send_mail(job: Job) -> None:
     if user is None:
         raise Reject("The customer has left.")
     order = Order.objects.filter(pk=job.payload.get("order")).first()
+    if order is None and "order" in job.payload:
+        raise Reject("The order was withdrawn.")
     text = render_to_string(f"shop/mail/{mail}.txt", {"user": user, "order": order})
     subject, body = text.split("\n", 1)
     EmailMessage(subject, body.strip() + "\n", to=[user.email]).send()

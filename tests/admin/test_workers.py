@@ -43,10 +43,10 @@ class WorkerTests(TestCase):
             self.assertIn(expected, page)
         self.assertIn("Last heartbeat", page)
 
-    def test_prefetched_jobs_are_not_shown_as_running(self):
+    def test_jobs_beyond_its_concurrency_take_no_slots(self):
         self.add()
         self.hold(7)
-        self.assertIn("4 of 4, 3 prefetched", text(self.listed()))
+        self.assertIn("4 of 4, 7 claimed", text(self.listed()))
 
     def test_offline_worker_is_listed_with_its_leases(self):
         self.add(heartbeat_at=Ahead(-60))

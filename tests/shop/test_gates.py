@@ -24,7 +24,10 @@ class AdminTests(Shop, TestCase):
 
     def test_the_email_follows_all_thumbnails(self):
         data = {"action": "remake", "_selected_action": self.apples.pk}
-        self.client.post(reverse("admin:shop_product_changelist"), data)
+        url = reverse("admin:shop_product_changelist")
+        data["token"] = self.client.get(url).context["action_form"]["token"].value()
+        for _click in range(2):
+            self.client.post(url, data)
         self.assertEqual(self.work(exclude=["thumbnails"]).succeeded, 0)
         self.assertEqual(self.work().succeeded, 3)
         self.assertEqual(mail.outbox[0].to, ["staff@example.org"])

@@ -65,12 +65,14 @@ class ImportTests(Shop, TestCase):
         self.assertContains(self.manager.get(reverse("approvals")), self.url)
         self.assertContains(self.manager.get(self.url), "Approve")
         self.manager.post(f"{self.url}decide/", {"approve": ""})
-        self.manager.post(f"{self.url}decide/", {"reject": ""})
+        late = self.manager.post(f"{self.url}decide/", {"reject": ""}, follow=True)
+        self.assertContains(late, "Your last click changed nothing")
         self.assertEqual(self.run_jobs(), "APPROVED")
         self.assertContains(self.client.get(self.url), "Reviewed by mia")
         recipients = [message.to for message in mail.outbox]
         self.assertEqual(recipients, [["ada@customers.example"], ["manager@orchard.example"]])
         self.assertIn("3 of 3 contacts", mail.outbox[0].body)
+        self.assertIn(f"Decide at http://127.0.0.1:8000{self.url}", mail.outbox[1].body)
 
     @tag("exhaustive")
     def test_rejection(self):
@@ -149,6 +151,11 @@ class ImportTests(Shop, TestCase):
         self.upload(EMAILS[:1])
         with mock.patch.object(directory, "find_company", side_effect=directory.TooManyRequests(1)):
             self.assertEqual(self.run_jobs(), "REVIEW")
+        self.assertContains(self.client.get(self.url), "1 of 2 jobs done, 1 failed")
+        self.assertIn("1 of the lookups failed.", mail.outbox[0].body)
+        self.manager.post(f"{self.url}decide/", {"approve": ""})
+        self.assertEqual(self.run_jobs(), "APPROVED")
+        self.assertContains(self.client.get(self.url), "1 lookup failed")
         lookup = Job.objects.get(task=tasks.enrich.module_path)
         self.assertIn("TooManyRequests", lookup.failed_attempts.latest("pk").error_class)
         self.upload(EMAILS[:1])

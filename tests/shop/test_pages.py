@@ -33,6 +33,14 @@ class SignUp(Shop):
         self.assertEqual((job.state, job.subject), ("ready", f"auth.user:{user.pk}"))
         self.assertEqual(self.client.get("/").context["user"], user)
 
+    def test_second_request_of_a_double_click_logs_in(self):
+        self.client_class().post("/signup/", FORM)
+        other = FORM | dict.fromkeys(("password1", "password2"), "some other words")
+        self.assertContains(self.client.post("/signup/", other), "already exists")
+        self.assertEqual(self.client.post("/signup/", FORM).status_code, 302)
+        self.assertEqual(self.client.get("/").context["user"], User.objects.get())
+        self.assertEqual(Job.objects.count(), 1)
+
     def test_the_mail_is_sent_by_the_worker(self):
         self.client.post("/signup/", FORM)
         self.assertEqual(mail.outbox, [])

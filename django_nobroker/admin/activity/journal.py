@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, cast
 
+from django.conf import settings
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import DatabaseError, router, transaction
-from django.db.models import Model, Subquery
-from django.db.models.lookups import LessThanOrEqual
+from django.db.models import Model, QuerySet, Subquery
 from django.http import HttpRequest
 from django.utils import timezone
 
-from ... import conf, sql
-from ...masking.redaction import Redactor, hide_generated
-from ...models.job import SEARCHED_FOR_KEY, Job, JobQuerySet
-from ...output.texts import SECRET_COLUMNS
+from ... import conf
+from ...masking.redaction import Redactor
+from ...models import Job
 from .. import databases
 
 CHUNK = 500
@@ -32,7 +31,8 @@ CANNOT_COMPARE = 1267
 UNSTORABLE = (re.compile("[\U00010000-\U0010ffff]"), re.compile("[^\0-\x7f]"))
 # Up to 0.18, the entry for an edit ended with the changed lines of the payload.
 _DIFF = re.compile(r"(?<=\.) [-+] .*", re.DOTALL)
-_JOB_KEY = re.compile(r"(?<=\d )\(.*?(?=\) in queue |\Z)")
+# Up to 0.19, the name of a job had its `job_id` in brackets.
+_JOB_KEY = re.compile(r"^((?:\[.*?\] )?job \d+) \(.*?(?:\)(?= in queue )|\Z)")
 
 
 def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int = CHANGE) -> None:
@@ -48,12 +48,19 @@ def record(request: HttpRequest, done: Iterable[tuple[Model, str]], *, flag: int
             user_id=cast(Any, request.user.pk),
             content_type=ContentType.objects.get_for_model(one),
             object_id=f"{prefix}{one.pk}",
-            object_repr=f"[{databases.current()}] {one}" if prefix else str(one),
+            object_repr=f"[{databases.current()}] {_name(one)}" if prefix else _name(one),
             action_flag=flag,
             change_message=message,
         )
         for one, message in done
     )
+
+
+def _name(row: Model) -> str:
+    """Name a job without its `job_id`, which may be personal data: the log outlives the job."""
+    if isinstance(row, Job) and row.task:
+        return f"job {row.pk} of {row.task}"
+    return f"job {row.pk} in queue {row.queue}" if isinstance(row, Job) else str(row)
 
 
 def time_of(request: HttpRequest, begun: datetime | None = None) -> datetime:
@@ -63,21 +70,27 @@ def time_of(request: HttpRequest, begun: datetime | None = None) -> datetime:
 
 def changes_of(job: Job, most: int) -> list[LogEntry]:
     """Return the newest entries about a job, with their users."""
-    newest = LogEntry.objects.order_by("-pk").values("pk")[:1]
-    entries = LogEntry.objects.filter(
-        # No index finds an object's entries.
-        pk__gt=Subquery(newest) - MOST_READ,
-        content_type=ContentType.objects.get_for_model(Job),
-        object_id=f"{databases.prefix()}{job.pk}",
-    )
+    entries = _recent(Job).filter(object_id=f"{databases.prefix()}{job.pk}")
     return list(entries.select_related("user").order_by("-pk")[:most])
 
 
-def keyed_jobs(jobs: JobQuerySet) -> dict[int, Job]:
-    """Return the jobs whose keys `record` can mask exactly, with the columns that it needs."""
-    is_small = LessThanOrEqual(sql.Bytes("payload_text"), SEARCHED_FOR_KEY)
-    rows = jobs.filter(is_small, job_id__isnull=False).only("queue", "job_id", *SECRET_COLUMNS)
-    return {job.pk: job for job in rows}
+def changed_since(request: HttpRequest, model: type[Model], timestamp: str) -> set[str]:
+    """Return the IDs of the objects that other actions have changed since a Unix time, if valid."""
+    try:
+        since = datetime.fromtimestamp(float(timestamp), UTC if settings.USE_TZ else None)
+    except (ValueError, OverflowError, OSError):
+        return set()
+    prefix = databases.prefix()
+    entries = _recent(model).filter(action_time__gt=since, object_id__startswith=prefix)
+    ids = entries.exclude(action_time=time_of(request)).values_list("object_id", flat=True)
+    return {str(pk).removeprefix(prefix) for pk in ids}
+
+
+def _recent(model: type[Model]) -> QuerySet[LogEntry]:
+    # No index finds entries by their object or their time.
+    newest = LogEntry.objects.order_by("-pk").values("pk")[:1]
+    content_type = ContentType.objects.get_for_model(model)
+    return LogEntry.objects.filter(pk__gt=Subquery(newest) - MOST_READ, content_type=content_type)
 
 
 def without_values(message: str) -> str:
@@ -86,9 +99,8 @@ def without_values(message: str) -> str:
 
 
 def masked_name(entry: LogEntry) -> str:
-    """Return the name of an entry's object, whose key an earlier release has logged unmasked."""
-    name = Redactor(conf.current().secret_keys).hide(entry.object_repr)
-    return _JOB_KEY.sub(lambda key: hide_generated(key[0]), name)
+    """Return the name of an entry's object, without the key that an earlier release has logged."""
+    return Redactor(conf.current().secret_keys).hide(_JOB_KEY.sub(r"\1", entry.object_repr))
 
 
 def _write(given: Iterable[LogEntry]) -> None:

@@ -15,9 +15,11 @@ from django.core import signing
 from django.db.models import Count, Max, Min
 from django.http import HttpRequest
 
+from ...db.clock import Now
 from ...models import JobQuerySet
 from ...models.membership import Among
 from ...reports.errors import causes
+from .. import staleness
 
 FIELD = "plan"
 SALT = "django_nobroker.admin.plans"
@@ -59,9 +61,12 @@ class Plan:
     after: int = 0
     done: int = 0
     is_estimate: bool = False
-    # The jobs cancelled so far because they wait for these, and when the first step began.
+    # The jobs that are cancelled because they wait for these, and when the first step began.
     doomed: int = 0
     begun: str = ""
+    # When it was made: as in `staleness`, and by the database's clock in ISO format.
+    shown_at: str = ""
+    read_at: str = ""
 
     @property
     def skipped(self) -> int:
@@ -92,7 +97,10 @@ def plan_for(operation: str, jobs: JobQuerySet) -> Plan:
         last_id=Max("pk"),
         first_end=Min("finished_at"),
         last_end=Max("finished_at"),
+        read_at=Max(Now()),
     )
+    found["read_at"] = found["read_at"].isoformat() if found["read_at"] else ""
+    found["shown_at"] = staleness.now()
     have_all_ended = found.pop("ended") == found["count"] > 0
     for name in ("first_end", "last_end"):
         found[name] = found[name].isoformat() if have_all_ended else None

@@ -96,11 +96,10 @@ def timeline(
             entry = TimelineEntry(when=moment(log.started_at, now), what=what, log=shown[log.fence])
             runs.append((log.fence, entry))
     entries = [entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]
-    if on_page:
-        entries = _with_changes(job, now, entries, is_first=before is None, is_last=more is None)
-    events = list(_folded(entries))
     if before is None:
-        events = [*_last(job, now), *events]
+        entries = [*_last(job, now), *entries]
+    entries = _with_changes(job, now, entries, is_first=before is None, is_last=more is None)
+    events = list(_folded(entries))
     return Timeline(events, list(_first(job, now)), more, shown[logs[-1].fence] if logs else None)
 
 

@@ -149,7 +149,8 @@ def _job_box(pages: BaseAdmin, node: JobNode) -> Box:
         work = cells.task_or_handler(job.task, job.queue)
         box.title = work.rpartition(".")[2] if isinstance(work, str) and work else job.queue
         box.url = pages.address("change", key, model="job")
-        box.state, box.look = cells.badge(node.status), f"is-{node.status.value}"
+        box.state = cells.badge(node.status, is_stopping=node.is_stopping)
+        box.look = f"is-{node.status.value}"
     elif node.outcome == Ticket.State.DONE:
         box.state = _("Done")
     if node.outcome == Ticket.State.SKIPPED:

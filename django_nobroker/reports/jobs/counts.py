@@ -9,14 +9,15 @@ from collections import Counter
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import Case, Value, When
+from django.db.models import Case, Exists, Value, When
 
 from ... import sql
 from ...db.clock import Now
 from ...models import Attempt, Job, JobQuerySet, State
 from ...models.membership import Among
 from ...sql.counting import BLOCKED_RANGE, DELAYED_RANGES
-from .states import CONDITIONS, FEW, HAS_FAILED, LANE_ORDER, Status, stored_as
+from ...transitions.termination import running_reservations
+from .states import CONDITIONS, FEW, HAS_FAILED, LANE_ORDER, STOPPING, Status, matching, stored_as
 
 MOST = FEW
 MOST_DEAD = 10_000
@@ -37,6 +38,15 @@ def in_state(jobs: JobQuerySet, state: State) -> JobCount:
     # Sorting by an index keeps the planner from scanning the table for the first matches.
     order = () if state == State.LEASED else ("-finished_at", "-id")
     return _up_to(most, jobs.filter(stored_as([state])).order_by(*order))
+
+
+def cancelled(jobs: JobQuerySet) -> tuple[JobCount, JobCount]:
+    """Count the cancelled jobs, and the stopping ones among them. Without those, it's one query."""
+    newest = jobs.filter(stored_as([State.CANCELLED])).order_by("-finished_at", "-id")
+    may_stop = Exists(running_reservations(jobs.db))
+    rows = list(newest.annotate(may_stop=may_stop).values_list("may_stop", flat=True)[: MOST + 1])
+    stopping = jobs.filter(matching(jobs.db, STOPPING).condition).count() if any(rows) else 0
+    return JobCount(min(len(rows), MOST), len(rows) > MOST), JobCount(stopping)
 
 
 def waiting(jobs: JobQuerySet) -> dict[Status, JobCount]:

@@ -20,6 +20,7 @@ from ...db.clock import Now
 from ...models import Job, Ticket
 from ...models.batches import count_members
 from ...models.tickets import BATCH_PREFIX
+from ...transitions.termination import stopping_among
 from .. import batches
 from ..gates import tickets_of
 from .states import Status, status_of
@@ -32,7 +33,7 @@ WIDTH = 4
 MOST_TICKETS = 500
 # The members that hold others up come first.
 MEMBER_ORDER = ("dead", "cancelled", "pending", "skipped", "done")
-JOB_COLUMNS = ("task", "queue", "state", "available_at", "attempts", "unknown_since")
+JOB_COLUMNS = ("leased_by", "task", "queue", "state", "available_at", "attempts", "unknown_since")
 
 
 @dataclass(eq=False)
@@ -51,6 +52,7 @@ class JobNode(Node):
     outcome: str = ""
     job: Job | None = None
     status: Status | None = None
+    is_stopping: bool = False
 
 
 @dataclass(eq=False)
@@ -184,6 +186,8 @@ class Graph:
         jobs: Any = Job.objects.using(self.alias).filter(pk__in=self.jobs).only(*JOB_COLUMNS)
         for job in jobs.annotate(now=Now()):
             self.jobs[job.pk].job, self.jobs[job.pk].status = job, status_of(job, job.now)
+        for pk in stopping_among(self.alias, [node.job for node in self.jobs.values() if node.job]):
+            self.jobs[pk].is_stopping = True
 
     def _count(self, with_secrets: bool) -> None:
         gates = {UP: {*self.batches}, DOWN: set[str]()}

@@ -65,6 +65,8 @@ class Wait:
     detail: str = ""
     # For BLOCKED, the explanation in parts.
     blockage: gates.Blockage | None = None
+    # For PAUSED, the end of the pause, if it has one.
+    until: datetime | None = None
 
 
 def obstacles(job: Job, now: datetime) -> list[Wait]:
@@ -160,7 +162,10 @@ def _task_hold(job: Job) -> list[Wait]:
 
 def _pause(job: Job) -> list[Wait]:
     pauses = QueueControl.objects.using(job._state.db).filter(queue=job.queue)
-    return [Wait(WaitReason.PAUSED, when=pause.paused_at, who=pause.paused_by) for pause in pauses]
+    return [
+        Wait(WaitReason.PAUSED, when=pause.paused_at, who=pause.paused_by, until=pause.paused_until)
+        for pause in pauses
+    ]
 
 
 def _lacking(job: Job, presence: Presence) -> list[Wait]:
@@ -219,7 +224,7 @@ def explain(job: Job, obstacle: Wait, now: datetime) -> str:
     if obstacle.why in (WaitReason.BLOCKED, WaitReason.TASK_HELD):
         return obstacle.detail
     when = Moment(obstacle.when or now, now)
-    return _message(job, obstacle) % {
+    text = _message(job, obstacle) % {
         "who": obstacle.who or gettext("(unknown)"),
         "when": f"{when} ({when.away})",
         "count": formatting.number(
@@ -232,6 +237,9 @@ def explain(job: Job, obstacle: Wait, now: datetime) -> str:
         "limit": job.max_attempts,
         "grace": formatting.duration(conf.current().options(job.queue).unknown_grace),
     }
+    if obstacle.until:
+        text += " " + gettext("It resumes at %s.") % formatting.instant(obstacle.until)
+    return text
 
 
 def _message(job: Job, obstacle: Wait) -> str:

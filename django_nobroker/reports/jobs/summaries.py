@@ -7,6 +7,7 @@ a subject, and only up to a budget for the whole list.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
@@ -19,7 +20,7 @@ from django.utils.translation import gettext as _
 from ... import sql
 from ...db.clock import Now, monotonic
 from ...db.fields import RawTextField
-from ...masking.redaction import hide_generated
+from ...masking.credentials import MASK
 from ...models import Job
 from ...models.membership import Among
 from ...output.texts import JobTexts, shown_name
@@ -35,6 +36,9 @@ BUDGET = payloads.MAX_BYTES
 MAX_LINE = 150
 # Jobs per query. Each may have a traceback of 32,000 characters.
 CHUNK = 200
+# A subject such as "shop.order:12", which is too short to repeat a secret.
+_OBJECT = re.compile(r"\w+\.\w+:\d{1,7}")
+
 T = TypeVar("T")
 
 
@@ -184,13 +188,15 @@ def _has_text(job: Any) -> bool:
 
 
 def _may_name_secret(job: Any) -> bool:
-    names = f"{job.job_id} {job.subject}"
-    return not JobTexts(job).is_message and hide_generated(names) != names
+    has_name = job.job_id or (job.subject and not _OBJECT.fullmatch(job.subject))
+    return bool(has_name) and not JobTexts(job).is_message
 
 
 def _masked_names(job: Any) -> dict[str, str | None]:
     """Return the key and the subject, which are masked for everyone, like the arguments."""
     names = {"job_id": job.job_id, "subject": job.subject}
+    if _may_name_secret(job) and not job.holds("payload_text"):
+        return {column: name and MASK for column, name in names.items()}
     return {column: name and shown_name(job, name) for column, name in names.items()}
 
 

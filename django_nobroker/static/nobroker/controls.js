@@ -1,5 +1,6 @@
 'use strict';
-// Conveniences for menus and forms. Every page also works without them.
+// Conveniences for menus and forms. Every page also works without them. This isn't deferred,
+// because a button can be clicked as soon as it is drawn.
 {
     // A second submission within N milliseconds is a double click.
     const DOUBLE_CLICK = 2000;
@@ -34,21 +35,45 @@
         }
     });
 
-    // If the list reloads between the two clicks, the second would hit another job's button.
+    // If a page loads between the two clicks, the second would hit whichever button is there now.
     document.addEventListener('click', event => {
-        if (event.detail > 1 && event.target.closest('.nobroker-row-buttons')) {
+        const button = event.target.closest('button, input[type=submit], a.button');
+        if (event.detail > 1 && (button?.href || button?.form?.method === 'post')) {
+            event.preventDefault();
+        }
+    });
+
+    // Ask before leaving a form with typed text, except through its own buttons.
+    let edited = null;
+    document.addEventListener('input', event => {
+        if (event.target.form?.querySelector('textarea:not([hidden])')) {
+            edited = event.target.form;
+        }
+    });
+    document.addEventListener('submit', event => {
+        edited = event.target === edited ? null : edited;
+    });
+    document.addEventListener('click', event => {
+        edited = event.target.closest('.nobroker-back') ? null : edited;
+    });
+    window.addEventListener('beforeunload', event => {
+        if (edited) {
             event.preventDefault();
         }
     });
 
     // A confirmation is the answer to a POST, which Back cannot load again. So its entry in the
     // history becomes the page before it, once its own URLs no longer depend on the address.
-    const form = document.querySelector('form[data-history]');
-    if (form) {
-        form.setAttribute('action', location.href);
-        for (const link of document.querySelectorAll('a[href^="?"]')) {
-            link.setAttribute('href', link.href);
+    document.addEventListener('DOMContentLoaded', () => {
+        const form = document.querySelector('form[data-history]');
+        if (form) {
+            form.setAttribute('action', location.href);
+            for (const link of document.querySelectorAll('a[href^="?"]')) {
+                link.setAttribute('href', link.href);
+            }
+            history.replaceState(null, '', form.dataset.history);
         }
-        history.replaceState(null, '', form.dataset.history);
-    }
+        // A form that was refused still has its text.
+        edited = document.querySelector('#content:has(.errornote) textarea:not([hidden])')?.form;
+    });
 }

@@ -78,7 +78,8 @@ def cancel(request, pk):
 @require_POST
 def decide(request, pk):
     upload = get_object_or_404(Upload.objects.exclude(status=Upload.Status.IMPORTING), pk=pk)
-    if send(Job.objects.about(upload), "approval", "approve" in request.POST):
-        upload.reviewer = request.user
-        upload.save(update_fields=["reviewer"])
+    if not send(Job.objects.about(upload), "approval", "approve" in request.POST):
+        return redirect(f"{upload.get_absolute_url()}?late=1")
+    upload.reviewer = request.user
+    upload.save(update_fields=["reviewer"])
     return redirect("upload", pk)

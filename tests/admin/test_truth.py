@@ -1,0 +1,252 @@
+"""Single cases of the admin's rules, which the walks in `test_rules` are too general for."""
+
+import json
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.auth.models import User
+from django.contrib.contenttypes.models import ContentType
+from django.test import override_settings, tag
+
+from django_nobroker import Batch, Job, Queue, QueueError, Rate, schedule
+from django_nobroker.admin import operations
+from django_nobroker.admin.changelist import exporting
+from django_nobroker.admin.findings import wording
+from django_nobroker.db.clock import Ahead, Now
+from django_nobroker.models import Attempt, KeyControl, Minute, QueueControl, Schedule, Step
+from django_nobroker.reports import formatting
+from django_nobroker.reports.health import Finding, Kind
+from django_nobroker.transitions import operate, periodic
+from tests.gates.base import admit
+from tests.support.admin.queues import text
+from tests.support.admin.walking import clicks, stop_one
+from tests.support.admin_pages import JOBS, LETTERS
+from tests.support.rows import HOUR, alter
+from tests.support.work import states
+from tests.task_samples import add
+
+from .test_consequences import BATCHES, ActionCase
+
+ROOT, PASSWORD, CHANGED = "/admin/nobroker/", "open-sesame", "changed in the meantime"
+SCHEDULE = f"{ROOT}schedule/report/change/"
+
+
+class Case(ActionCase):
+    def page(self, job):
+        return self.client.get(f"{JOBS}{job.pk}/change/")
+
+    def submit(self, page, label, **typed):
+        click = next(click for click in clicks(page) if click.label == label)
+        return self.client.post(click.url, click.data | typed, follow=True)
+
+    def edit(self, job, payload, **fields):
+        form = self.client.get(f"{JOBS}{job.pk}/payload/")
+        return self.submit(form, "Preview changes", payload=json.dumps(payload), **fields)
+
+
+class SecretTests(Case):
+    def test_editor_names_the_place_that_repeats_a_removed_secret(self):
+        places = {
+            "payload.note": {},
+            "job_id": {"job_id": f"in/{PASSWORD}"},
+            "subject": {"subject": PASSWORD},
+            "metadata.note": {"metadata_text": json.dumps({"note": PASSWORD})},
+        }
+        for place, columns in places.items():
+            with self.subTest(place):
+                rest = {} if columns else {"note": PASSWORD}
+                job = Queue().enqueue({"password": PASSWORD, **rest})
+                alter(job, priority=1, **columns)
+                self.assertContains(self.edit(job, rest, save=""), f"is repeated in {place},")
+                self.assertIn("password", Job.objects.get(pk=job.pk).payload)
+                kept = self.edit(job, {"password": PASSWORD, "more": 1, **rest}, save="")
+                self.assertContains(kept, "Payload edited.")
+
+    def test_secret_in_a_checkpoint_requires_a_restart(self):
+        job = Queue().enqueue({"password": PASSWORD})
+        Step.objects.create(job=job, name="login", kind="message", value=json.dumps(PASSWORD))
+        preview = self.edit(job, {})
+        self.assertNotContains(preview, 'value="keep"')
+        self.assertContains(self.submit(preview, "Save", checkpoints="keep"), "Nothing was saved")
+        self.submit(preview, "Save", checkpoints="delete")
+        self.assertEqual((Job.objects.get().payload, Step.objects.count()), ({}, 0))
+
+    def test_schedule_keeps_a_secret_that_another_argument_repeats(self):
+        schedule("report", add, args=[1, 2], every=HOUR)
+        payload = {"args": [{"password": PASSWORD}, PASSWORD]}
+        Schedule.objects.update(payload_text=json.dumps(payload))
+        typed = json.dumps({"args": [1, PASSWORD]})
+        answer = self.submit(self.client.get(SCHEDULE), "Save", payload_text=typed)
+        self.assertContains(answer, "is repeated in payload.args[1],")
+
+    def test_editor_is_not_offered_to_someone_whom_it_refuses(self):
+        plain = Queue().enqueue({"password": PASSWORD})
+        repeating = Queue().enqueue({"password": PASSWORD}, job_id=PASSWORD)
+        self.log_in_with("view_job", "edit_job_payload")
+        self.assertContains(self.page(plain), "Edit payload")
+        self.assertNotContains(self.page(repeating), "Edit payload")
+
+    def test_log_names_a_job_by_its_number_and_task(self):
+        job = self.dead(job_id="offer-ann@example.org")
+        alter(job, task="shop.offer")
+        self.confirm(self.ask(LETTERS, "discard", job))
+        self.assertEqual(LogEntry.objects.get().object_repr, f"job {job.pk} of shop.offer")
+        LogEntry.objects.create(
+            user=User.objects.get(),
+            content_type=ContentType.objects.get_for_model(Job),
+            object_id="5",
+            object_repr="job 5 (offer-bob@example.org) in queue mail",
+            action_flag=CHANGE,
+        )
+        self.log_in_with("view_job")
+        self.assertContains(self.client.get(f"{JOBS}log/"), "job 5 in queue mail")
+
+
+class MeantimeTests(Case):
+    def test_cancel_from_a_list_spares_a_job_that_has_started_since(self):
+        running, starting, waiting = Queue().enqueue_many(range(3))
+        Queue().lease_one()
+        question = self.ask(JOBS, "cancel", running, starting, waiting)
+        Queue().lease_one()
+        self.assertContains(self.confirm(question), f"1 job was skipped because it {CHANGED}")
+        self.assertEqual(states(running, starting, waiting), ["cancelled", "leased", "cancelled"])
+
+    def test_discard_spares_a_job_that_a_colleague_has_corrected(self):
+        job, other = self.dead(), self.dead()
+        questions = [self.ask(LETTERS, "discard", job, other)]
+        questions.append(self.press(self.page(job), "/do/discard/"))
+        self.edit(job, 1, save="")
+        for question in questions:
+            self.assertContains(self.confirm(question), CHANGED)
+        self.assertEqual([*Job.objects.all()], [job])
+
+    def test_schedule_is_not_saved_over_a_newer_change(self):
+        schedule("report", add, args=[1, 2], every=HOUR)
+        old = self.client.get(SCHEDULE)
+        self.submit(self.client.get(SCHEDULE), "Save", every=60)
+        refused = self.submit(old, "Save", priority=5)
+        self.assertContains(refused, CHANGED)
+        self.assertContains(self.submit(refused, "Save"), CHANGED)
+        self.assertEqual([*Schedule.objects.values_list("every", "priority")], [(60, 0)])
+
+    def test_schedule_runs_now_although_it_has_run_since(self):
+        schedule("report", add, args=[1, 2], every=HOUR, overlap=True)
+        page = self.client.get(SCHEDULE)
+        periodic.run_now("default", "report")
+        self.assertContains(self.submit(page, "Run now"), "Enqueued: report.")
+        self.assertEqual(Job.objects.count(), 2)
+
+
+class TruthTests(Case):
+    def test_figure_of_failed_jobs_opens_those_that_have_not_recovered(self):
+        queue = Queue(max_attempts=2)
+        queue.enqueue_many(range(16))
+        jobs = queue.lease(16)
+        for job in jobs:
+            queue.nack(job, error=OSError("down"), delay=HOUR)
+        for job in jobs[6:]:
+            alter(job, state="done", finished_at=Now())
+        Attempt.objects.update(ended_at=Ahead(-60))
+        minute = datetime.now(UTC).replace(second=0, microsecond=0) - timedelta(minutes=3)
+        Minute.objects.create(queue="default", minute=minute, done=14, failed=16)
+        overview = self.client.get(f"{JOBS}overview/")
+        self.assertIn("16 failed attempts", text(overview))
+        listing = self.click(overview, "6 of 6 jobs failed")
+        self.assertEqual(self.listed(listing), {job.pk for job in jobs[:6]})
+        question = self.submit(listing, "cancel", select_across=1)
+        with mock.patch.object(operate, "CHUNK", 4), mock.patch.object(operations, "STEP", 0):
+            answer = self.submit(self.confirm(question), "Continue")
+        self.assertContains(answer, "6 jobs were cancelled.")
+
+    def test_cancelled_job_that_still_runs_is_stopping_and_takes_its_slot(self):
+        job = stop_one()
+        overview = self.client.get(f"{JOBS}overview/")
+        self.assertIn("1 of 1 slot in use", text(overview))
+        listing = self.click(overview, "Stopping")
+        self.assertEqual(self.listed(listing), {job.pk})
+        self.assertContains(listing, ">Stopping</span>")
+        self.assertIn("1 of 1, 1 stopping", text(self.client.get(f"{ROOT}workerprocess/")))
+        self.assertEqual([click.label for click in clicks(self.page(job))], ["Stop…"])
+        self.assertContains(self.ask(JOBS, "discard", job), "does not apply")
+
+    @tag("exhaustive")
+    def test_action_in_several_steps_counts_each_dependant_once_and_logs_one_line(self):
+        batch = Batch()
+        letters = [self.dead(batch=batch) for _ in range(5)]
+        Queue("mail").enqueue_many(range(4), after=batch)
+        with mock.patch.object(operate, "CHUNK", 2), mock.patch.object(operations, "STEP", 0):
+            answer = self.confirm(self.ask(LETTERS, "discard", *letters))
+            for _ in range(2):
+                answer = self.submit(answer, "Continue")
+        self.assertContains(answer, "5 jobs were discarded. 4 dependent jobs are cancelled too.")
+        self.assertEqual(len(self.client.get(f"{JOBS}log/").context["rows"]), 1)
+
+    def test_confirmation_names_what_will_start(self):
+        letter = self.dead()
+        mail = Queue("mail").enqueue(None, after=letter)
+        Queue("files").enqueue(None, after_ended=mail)
+        admit()
+        for action, named in (("discard", "it: files (1)."), ("skip", "them: mail (1), files (1)")):
+            question = self.ask(LETTERS, action, letter)
+            self.assertContains(question, f"will start once nothing else holds {named}")
+
+    def test_cancelled_batch_offers_only_the_retry_that_revives_it(self):
+        with Batch() as batch:
+            Queue().enqueue(None, batch=batch)
+            Queue("mail").enqueue(None, after=batch)
+        batch.cancel()
+        admit()
+        url = f"{BATCHES}{batch.id}/change/"
+        self.assertEqual([click.label for click in clicks(self.client.get(url))], ["Resume…"])
+        batch.jobs.delete()
+        self.assertContains(self.submit(self.client.get(url), "Retry…"), "revives 1 cancelled job")
+
+    def test_timeline_of_a_job_that_has_never_failed_shows_who_did_what(self):
+        job = Queue().enqueue(None, delay=HOUR)
+        self.confirm(self.submit(self.page(job), "Cancel…"))
+        self.submit(self.page(job), "Retry")
+        entries = self.submit(self.page(job), "Run now").context["timeline"].recent
+        shown = [(entry.what.partition(".")[0], entry.worker) for entry in entries]
+        self.assertEqual(shown, [("Run now", "root"), ("Retry", "root"), ("Cancel", "root")])
+
+    def test_timed_pause_shows_its_end_and_can_be_made_endless(self):
+        letter, waiting = self.dead(), Queue().enqueue(None)
+        Queue().pause(180)
+        end = formatting.instant(QueueControl.objects.get().paused_until)
+        self.assertContains(self.ask(LETTERS, "retry", letter), f"will wait until {end}")
+        self.assertContains(self.page(waiting), f"It resumes at {end}")
+        self.submit(self.client.get(f"{ROOT}queuecontrol/default/change/"), "Set end")
+        self.assertIsNone(QueueControl.objects.get().paused_until)
+
+    @override_settings(NOBROKER={"QUEUES": {"qa": {"GATES": {"rate": Rate(5, key="qa-api")}}}})
+    def test_declared_key_is_found_in_any_case_and_paused_ahead_of_its_jobs(self):
+        search = f"{ROOT}keycontrol/?q=QA-API"
+        self.submit(self.click(self.client.get(search), "qa-api"), "Pause")
+        self.assertEqual(KeyControl.objects.get().gate, "rate:qa-api")
+        self.assertContains(self.client.get(search), "Paused by root")
+        Queue("qa").enqueue(None)
+        admit()
+        self.assertIsNone(Queue("qa").lease_one())
+
+    def test_recent_finding_is_not_a_minute_old(self):
+        now = datetime.now(UTC)
+        finding = Finding(Kind.PAUSED_QUEUE, since=now - timedelta(seconds=5))
+        self.assertEqual(wording.when(finding, now)[1], "under a minute ago")
+
+    def test_filter_with_nul_selects_nothing(self):
+        Queue("a").enqueue(None)
+        self.assertEqual(self.listed(self.client.get(f"{JOBS}?queue=a%00", follow=True)), set())
+
+    def test_export_escapes_only_what_could_be_a_formula(self):
+        cells = [exporting._cell(cell) for cell in ("5.0; +http", "5.0;+1", "5.0; =1")]
+        self.assertEqual(cells, ["5.0; +http", "5.0;'+1", "5.0;' =1"])
+
+    def test_both_runs_of_a_schedule_are_in_its_time_zone(self):
+        schedule("report", add, args=[1, 2], cron="0 7 * * *", timezone="Asia/Tokyo")
+        periodic.run_now("default", "report")
+        self.assertContains(self.client.get(SCHEDULE), " JST<", count=2)
+
+    def test_schedule_name_that_no_url_can_have_is_refused(self):
+        with self.assertRaisesMessage(QueueError, "no URL can contain it"):
+            schedule("..", add, args=[1, 2], every=HOUR)

@@ -1,0 +1,73 @@
+"""A click does what was aimed at, and typed text isn't lost."""
+
+from django.contrib.sessions.models import Session
+
+from django_nobroker import Queue, schedule
+from django_nobroker.models import QueueControl, Schedule
+from tests.task_samples import add
+
+from .stage import BrowserTestCase, root
+
+LINES_OF_ZONE = """cell => {
+    const text = cell.firstChild, range = new Range();
+    range.setStart(text, text.data.indexOf("Johannesburg"));
+    range.setEnd(text, text.length);
+    return range.getClientRects().length;
+}"""
+
+
+class ClickTests(BrowserTestCase):
+    def test_second_click_after_the_reload_pauses_no_other_queue(self):
+        for name in ("alpha", "beta"):
+            Queue(name).enqueue(None)
+        page = self.open("nobroker_queuecontrol_changelist", user=root())
+        page.get_by_role("button", name="Pause beta").click()
+        self.see(page.get_by_text("The queue beta is paused.")).to_be_visible()
+        other = page.get_by_role("button", name="Pause alpha")
+        other.hover()
+        page.evaluate("addEventListener('submit', () => { window.sent = true; })")
+        page.mouse.down(click_count=2)
+        page.mouse.up(click_count=2)
+        self.assertIsNone(page.evaluate("window.sent"))
+        self.assertEqual([pause.queue for pause in QueueControl.objects.all()], ["beta"])
+        other.click()
+        self.see(page.get_by_text("The queue alpha is paused.")).to_be_visible()
+
+    def test_page_after_the_login_says_that_nothing_was_done(self):
+        add.enqueue(1, 2)
+        page = self.open("nobroker_job_task", add.module_path, user=root())
+        Session.objects.all().delete()
+        page.get_by_role("button", name="Pause").click()
+        page.get_by_label("Username").fill("ann")
+        page.get_by_label("Password").fill("a password for Ann")
+        page.get_by_role("button", name="Log in").click()
+        self.see(page.get_by_role("button", name="Pause")).to_be_visible()
+        self.see(page.get_by_text("Nothing was done because your login")).to_be_visible()
+
+    def test_back_from_the_preview_keeps_the_text(self):
+        page = self.open("nobroker_job_payload", Queue().enqueue(1).pk, user=root())
+        page.get_by_label("Payload as JSON").fill('"typed"')
+        page.get_by_role("button", name="Preview changes").click()
+        self.see(page.get_by_text("Review changes")).to_be_visible()
+        page.go_back()
+        self.see(page.get_by_label("Payload as JSON")).to_have_value('"typed"')
+
+    def test_browser_asks_before_a_button_drops_an_edit(self):
+        schedule("report", add, args=[1, 2], every=3600)
+        page, asked = self.open("nobroker_schedule_change", "report", user=root()), []
+        page.on("dialog", lambda dialog: (asked.append(dialog.type), dialog.dismiss()))
+        page.locator("#id_every").click()
+        page.locator("#id_every").fill("60")
+        page.get_by_role("button", name="Pause").click(no_wait_after=True)
+        self.wait_for(lambda: page.title() and asked, "the question")
+        page.locator("[name=_save]").click()
+        self.see(page.get_by_text("was changed successfully")).to_be_visible()
+        self.assertEqual(asked, ["beforeunload"])
+        self.assertEqual([*Schedule.objects.values_list("every", "paused_at")], [(60, None)])
+
+    def test_time_zone_does_not_break_inside_a_word(self):
+        zone = "Africa/Johannesburg"
+        schedule("the nightly report", add, args=[1, 2], cron="0 7 * * *", timezone=zone)
+        narrow = {"width": 800, "height": 600}
+        page = self.open("nobroker_schedule_changelist", user=root(), viewport=narrow)
+        self.assertEqual(page.locator("td.field-when").evaluate(LINES_OF_ZONE), 1)
