@@ -28,11 +28,13 @@ class TruthTests(BrowserTestCase):
             self.see(page.get_by_text("The worker runs several jobs at once")).to_be_visible()
             page.get_by_role("button", name="Cancel and stop the job").click()
             self.see(page.get_by_text("The job is stopping")).to_be_visible()
+            self.see(page.get_by_role("link", name="Stopping 1")).to_be_visible()
             self.see(page.get_by_text("Terminated")).to_have_count(0)
             self.see(page.get_by_role("button", name="Retry")).to_have_count(0)
             may_return["stopped"].set()
             self.see(page.get_by_role("button", name="Retry")).to_be_visible()
             self.see(page.get_by_text("The job is stopping")).to_have_count(0)
+            self.see(page.get_by_role("link", name="Stopping")).to_have_count(0)
             may_return["other"].set()
             self.wait_for(lambda: self.states() == {"cancelled": 1, "done": 1}, "the other job")
 

@@ -37,11 +37,13 @@ def every_url(*, job, batch, task, queue):
     urls = []
     for model in filter(admin.site.is_registered, apps.get_app_config("nobroker").get_models()):
         for pattern in admin.site.get_model_admin(model).get_urls():
-            names = [*pattern.pattern.converters] if pattern.name else None
-            if names and "object_id" in names:
+            if not pattern.name:
+                continue
+            names = pattern.pattern.converters
+            if "object_id" in names:
                 samples["object_id"] = [quote(objects[model._meta.model_name])]
-            for args in product(*map(samples.__getitem__, names)) if pattern.name else ():
-                urls.append(reverse(f"admin:{pattern.name}", args=args))
+            arguments = product(*(samples[name] for name in names))
+            urls += [reverse(f"admin:{pattern.name}", args=args) for args in arguments]
     return urls
 
 
