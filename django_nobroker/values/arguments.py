@@ -19,6 +19,8 @@ from ..exceptions import HandlerNotFound, QueueError
 
 Expires = float | timedelta | datetime
 QUEUE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,128}\Z")
+# The attribute in which one of the package's own wrappers says what it takes.
+SIGNATURE = "nobroker_signature"
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
 # Shorter durations skip the check against LATEST, which saves time for every job.
@@ -131,6 +133,8 @@ def plain_signature(function: Callable[..., Any]) -> inspect.Signature:
     if type(function) is not FunctionType:
         # A proxy object may accept anything, whatever function it wraps.
         return inspect.signature(lambda *args, **kwargs: None)
+    if isinstance(declared := vars(function).get(SIGNATURE), inspect.Signature):
+        return declared
     # Without __wrapped__, __signature__ and annotations, which need not be importable.
     bare = FunctionType(
         function.__code__, {}, function.__name__, function.__defaults__, function.__closure__

@@ -9,7 +9,8 @@ from django.db.models import Q
 
 from ... import tasks
 from ...db.clock import Now, monotonic
-from ...models import Job, State
+from ...models import BLOCKED_TIME, Job, State
+from ...models.states import BLOCKED_NOW
 from ...sql import WINDOW, Lane
 from ..context import Context
 from ..runtime.system import MEBIBYTE, resident_bytes
@@ -71,7 +72,8 @@ class StopConditions:
         if options.max_jobs is not None and leased >= options.max_jobs:
             return f"{leased} job(s) processed"
         if options.burst:
-            return None if self.has_due() else "no jobs are due"
+            # In this order: a wait that ends between the two queries is seen by the second.
+            return None if self._has_waiting_items() or self.has_due() else "no jobs are due"
         return self._idle(now)
 
     def _idle(self, now: float) -> str | None:
@@ -111,6 +113,18 @@ class StopConditions:
         return self._sender.has_more_to_search or any(
             not self._lanes.was_unclaimable(lane) for lane in self._lanes.due_within(MOMENT)
         )
+
+    def _has_waiting_items(self) -> bool:
+        """Return whether a job waits only for companions, of the next 1,000 in each lane."""
+        if self._options.skips_waits:
+            return False
+        for lane in self._context.paused.leave_out(self._lanes.due_within(math.inf)):
+            jobs = lane.jobs(self._context.alias).only("available_at", "gated", "metadata_text")
+            scheduled = jobs.filter(available_at__gt=Now(), available_at__lt=BLOCKED_TIME)
+            for later in (scheduled, jobs.filter(available_at__gt=BLOCKED_NOW)):
+                if any(job.waits_for_companions for job in later[:WINDOW]):
+                    return True
+        return False
 
     def has_due_or_retry(self) -> bool:
         """Return whether there is a job to lease, or one that waits for a retry."""

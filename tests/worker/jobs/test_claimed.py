@@ -8,7 +8,7 @@ from django_nobroker.conf import QueueOptions
 from django_nobroker.models import Job
 from django_nobroker.worker.jobs.claimed import ClaimedJob, LeaseState, Phase
 from django_nobroker.worker.jobs.claimed_jobs import ClaimedJobs
-from django_nobroker.worker.jobs.handlers import Handler
+from django_nobroker.worker.jobs.task_handlers import Handler
 from tests.support.workbench import end_attempt
 
 LONG_AGO, NEVER = 0.0, float("inf")

@@ -11,7 +11,8 @@ from django.test import SimpleTestCase, override_settings
 
 from django_nobroker import policy
 from django_nobroker.exceptions import HandlerNotFound
-from django_nobroker.worker.jobs.handlers import Handler, Handlers
+from django_nobroker.worker.jobs.handlers import Handlers
+from django_nobroker.worker.jobs.task_handlers import Handler
 from tests.support.work import Quiet
 
 TAGS = ["runtime"]

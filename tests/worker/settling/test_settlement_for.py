@@ -12,7 +12,7 @@ from django_nobroker.models import Job
 from django_nobroker.transitions import moves
 from django_nobroker.transitions.settle import INTERRUPTED
 from django_nobroker.worker.jobs.claimed import ClaimedJob
-from django_nobroker.worker.jobs.handlers import Handler
+from django_nobroker.worker.jobs.task_handlers import Handler
 from django_nobroker.worker.settling.retries import settlement_for
 from tests.support.workbench import fake_task
 
