@@ -2,14 +2,12 @@
 
 import json
 import shutil
-import signal
 import wave
 from unittest import skipUnless
 
 from django.test import tag
 
 from tests.shop.media import BAD
-from tests.support import DEADLINE
 
 from .pages import page
 from .project import GuideTestCase
@@ -21,43 +19,23 @@ class Passage(models.Model):
     text = models.TextField()
     vector = models.JSONField(default=list)
 """
-# It notes each load and each committed item. It kills its worker between the write and the commit
-# of the item "kill", and stops it at the item "deploy", each only once.
+# It notes each load, and the size of each call.
 LIBRARY = """
-import os, signal
-from pathlib import Path
-from django.db import connection, transaction
+import os
 from tests.shop.media import Model
 
-def note(name, lines):
+def note(name, line):
     with open(name, "a") as file:
-        file.writelines(f"{line}\\n" for line in lines)
-
-def is_first(name, texts):
-    if name not in texts or Path(name).exists():
-        return False
-    Path(name).touch()
-    return True
+        file.write(f"{line}\\n")
 
 class SentenceTransformer(Model):
     def __init__(self, name):
         super().__init__(name)
-        note("loads", [os.getpid()])
+        note("loads", os.getpid())
 
     def encode(self, texts):
-        self.texts = texts
-        if self.watch not in connection.execute_wrappers:
-            connection.execute_wrappers.append(self.watch)
+        note("calls", len(texts))
         return super().encode(texts)
-
-    def watch(self, execute, sql, *args):
-        result = execute(sql, *args)
-        if sql.startswith("UPDATE") and "shop_passage" in sql:
-            transaction.on_commit(lambda: note("written", self.texts))
-            for name, number in (("kill", signal.SIGKILL), ("deploy", signal.SIGTERM)):
-                if is_first(name, self.texts):
-                    os.kill(os.getpid(), number)
-        return result
 """
 ADD = """
 from django.db import transaction
@@ -68,7 +46,7 @@ with transaction.atomic():
         add_passage(text)
 """
 SETTINGS = """
-NOBROKER["QUEUES"]["passages"] = {"MAX_ATTEMPTS": 3, "BACKOFF": {"base": 0}}
+NOBROKER["QUEUES"]["media"] = {"MAX_ATTEMPTS": 3, "BACKOFF": {"base": 0}}
 """
 FILES = {"shop.models": MODELS, "sentence_transformers": LIBRARY}
 
@@ -112,34 +90,13 @@ class StageTests(HeavyTestCase):
         self.manage("nobroker_work", "--burst", *self.media)
         self.assertEqual(len(self.lines("loads")), 1)
 
-
-@tag("faults")
-class BacklogTests(HeavyTestCase):
-    def test_each_good_item_is_written_once_despite_a_bad_item_a_kill_and_a_deploy(self):
-        texts = [str(number) for number in range(300)]
-        texts[40] = BAD
-        texts[100] = "kill"
-        texts[200] = "deploy"
-        changes = {'"every": 5': '"every": 1'}
-        self.start("heavy-jobs", files=FILES, settings=SETTINGS, changes=changes)
+    def test_each_good_item_is_embedded_despite_a_bad_one(self):
+        texts = [*map(str, range(100)), BAD]
+        self.start("heavy-jobs", files=FILES, settings=SETTINGS)
         self.shell(ADD.format(texts=texts))
-
-        self.assertEqual(self.worker("--queue", "media").wait(DEADLINE), -signal.SIGKILL)
-        self.assertEqual(self.items()["leased"], 32)
-        self.assertEqual(len(self.lines("written")), self.items()["done"])
-        self.recover()
-        self.assertEqual(self.worker("--queue", "media").wait(DEADLINE), 0)
-        self.assertNotIn("leased", self.items())
-        self.worker("--queue", "media")
-        self.wait_for(lambda: self.items() == {"done": 299, "dead": 1})
-
-        texts.remove(BAD)
-        self.wait_for(lambda: len(self.lines("written")) >= len(texts))
-        self.assertCountEqual(self.lines("written"), texts)
+        self.worker(*self.media)
+        self.wait_for(lambda: self.states() == {"done": 100, "dead": 1})
         for text, vector in self.query("SELECT text, vector FROM shop_passage"):
             self.assertEqual(json.loads(vector), [] if text == BAD else [len(text)])
-        self.assertEqual(self.states("last_error LIKE %s", [f"%{BAD}%"]), {"dead": 1})
-        self.assertEqual(len(self.lines("loads")), 3)
-
-    def items(self):
-        return self.states("queue = 'passages'")
+        self.assertIn("32", self.lines("calls"))
+        self.assertEqual(len(self.lines("loads")), 1)

@@ -25,6 +25,7 @@ from django_nobroker import (
     Snooze,
     TaskContext,
     Unique,
+    many,
     policy,
     task,
 )
@@ -161,3 +162,18 @@ def tell_support(sender: type[Job], job: Job, error: BaseException, **kwargs: An
     print(job.id, job.queue, job.last_error)
     for attempt in job.failed_attempts.all():
         print(attempt.number, attempt.traceback)
+
+
+@task(max_attempts=3)
+@many(500, wait=1)
+def index_products(ids: list[int]) -> dict[int, Exception]:
+    return {pk: Reject() for pk in ids if pk < 0}
+
+
+@task
+@many(100)
+async def push_all(tokens: list[str]) -> None: ...
+
+
+index_products.enqueue(1)
+push_all.using(priority=5).enqueue("token")

@@ -2,7 +2,7 @@
 
 from django_nobroker import Batch, Job, Limit, Queue, TaskContext, policy, send, task
 
-from .tasks import add, double, import_rows, send_welcome
+from .tasks import add, double, import_rows, index_products, send_welcome
 
 task(max_retries=3)  # error
 task(max_attempts="3")  # error
@@ -11,6 +11,8 @@ task(takes_context=True)(double)  # error
 policy(timeout="30")  # error
 policy(queue_name="emails")  # error
 
+index_products.enqueue("1")  # error
+index_products.enqueue([1, 2])  # error
 send_welcome.enqueue("1")  # error
 send_welcome.enqueue()  # error
 send_welcome.enqueue(1, priority=5)  # error

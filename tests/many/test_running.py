@@ -1,0 +1,106 @@
+"""Shared calls on a worker's threads, while jobs are cancelled and the worker is stopped."""
+
+import threading
+from unittest import skipIf
+
+from django.db import connection
+from django.test import TransactionTestCase, override_settings
+
+from django_nobroker import Job
+from django_nobroker.models import Attempt
+from tests.support import DEADLINE
+from tests.support.work import Background, elsewhere, eventually, work, worker
+
+from . import tasks
+from .tasks import ManyCase, calls
+
+TAGS = ["locks"]
+
+
+class RunningTests(ManyCase, TransactionTestCase):
+    def hold(self):
+        """Make calls wait for the event that this returns."""
+        may_end = threading.Event()
+        self.addCleanup(may_end.set)
+        self.does(lambda items: {items[0]: may_end.wait(DEADLINE)})
+        return may_end
+
+    def jobs(self, *jobs):
+        return Job.objects.filter(pk__in=[job.pk for job in jobs])
+
+    def test_each_item_runs_once_on_several_slots(self):
+        self.put(tasks.plain, range(95))
+        stats = work(concurrency=4)
+        self.assertCountEqual([item for call in calls for item in call], range(95))
+        self.assertEqual((stats.acked, max(self.sizes)), (95, 10))
+
+    def test_burst_waits_for_the_wait(self):
+        self.put(tasks.waits_briefly, "ab")
+        work()
+        self.assertEqual(calls, [["a", "b"]])
+
+    def test_call_takes_one_slot(self):
+        may_end = self.hold()
+        self.put(tasks.plain, range(10))
+        with Background(worker(burst=False, concurrency=2, prefetch=0)):
+            eventually(lambda: calls)
+            tasks.ordinary.enqueue()
+            eventually(lambda: ["ordinary"] in calls)
+            may_end.set()
+
+    @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 1})
+    def test_leases_of_companions_are_renewed(self):
+        may_end = self.hold()
+        self.put(tasks.plain, "ab")
+        with Background(worker()):
+            eventually(lambda: calls)
+            before = self.rows("lease_expires_at")[1]
+            eventually(lambda: self.rows("lease_expires_at")[1] > before)
+            may_end.set()
+
+    def test_cancelled_jobs_keep_their_keys_and_do_not_stop_the_call(self):
+        may_end = self.hold()
+        jobs = [self.put(tasks.on_loop.using(ordered=item), item)[0] for item in "abc"]
+        with Background(worker(burst=False, concurrency=2)):
+            eventually(lambda: calls)
+            self.jobs(*jobs[:2]).cancel(terminate=True)
+            [after] = self.put(tasks.plain.using(ordered="b"), "d")
+            tasks.ordinary.using(ordered="other").enqueue()
+            eventually(lambda: ["ordinary"] in calls)
+            self.assertTrue(self.jobs(after).get().is_blocked)
+            may_end.set()
+            eventually(lambda: self.rows("state") == ["cancelled"] * 2 + ["done"] * 3)
+        self.assertEqual(calls, [[*"abc"], ["ordinary"], ["d"]])
+
+    def test_call_is_stopped_once_all_its_jobs_are_cancelled(self):
+        self.put(tasks.sleeps, "ab")
+        with Background(worker()) as running:
+            eventually(lambda: calls)
+            Job.objects.all().cancel(terminate=True)
+            running.wait()
+        self.assertEqual(self.rows("state"), ["cancelled"] * 2)
+
+    def test_time_limit_costs_each_job_an_attempt(self):
+        self.put(tasks.sleeps.using(timeout=0.1), "ab")
+        work()
+        self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 2)
+        self.assertEqual(Attempt.objects.filter(message__contains="JobTimeout").count(), 2)
+
+    def test_forced_stop_costs_no_job_an_attempt(self):
+        self.put(tasks.sleeps, "ab")
+        with Background(worker(shutdown_timeout=0)):
+            eventually(lambda: calls)
+        self.assertEqual(self.rows("state", "attempts"), [("ready", 0)] * 2)
+
+    @skipIf(connection.vendor == "sqlite", "the call has the write lock")
+    def test_atomic_call_is_repeated_without_a_cancelled_job(self):
+        def behave(items):
+            if len(items) == 3:
+                with elsewhere():
+                    self.jobs(jobs[0]).cancel()
+
+        self.does(behave)
+        jobs = self.put(tasks.atomic, "abc")
+        work()
+        self.assertEqual((calls, self.written()), ([[*"abc"], [*"bc"]], [*"bc"]))
+        self.assertEqual(self.rows("state", "attempts")[1:], [("done", 1)] * 2)
