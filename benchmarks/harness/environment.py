@@ -21,12 +21,12 @@ def parser(description):
     return made
 
 
-def enter(options):
+def enter(options, kind="benchmarks"):
     """Go on inside the environment of the benchmarks, which is made when it is needed."""
     if sys.version_info < (3, 12):
         sys.exit("The peers need Django 6.0, and that needs Python 3.12 or newer.")
     if not options.no_bootstrap:
-        bootstrap.enter("benchmarks")
+        bootstrap.enter(kind)
     end_in_order()
 
 

@@ -55,7 +55,8 @@ class Project:
     """One contestant in a database of its own, as long as a `with` block lasts."""
 
     def __init__(self, name=None, stamps=0):
-        self._entry = contestants.named(name or ours())
+        is_entry = isinstance(name, contestants.Entry)
+        self._entry = name if is_entry else contestants.named(name or ours())
         self._stamps = stamps
         self._open = contextlib.ExitStack()
 

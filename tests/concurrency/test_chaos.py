@@ -27,7 +27,7 @@ from .programs.held_tasks import TaskHolds
 from .stage import ProcessTestCase, other_sessions
 
 if SUPPORTED:
-    from .programs import chaos_jobs
+    from .programs import chaos_items, chaos_jobs
     from .programs.chaos_account import Account, Kill
     from .programs.chaos_faults import RowFaults, SessionFaults, WorkerFaults
 
@@ -60,7 +60,7 @@ class ChaosTests(ProcessTestCase):
             kinds.append(SessionFaults(self, random.Random(f"{SEED} sessions")))
         workers = WorkerFaults(self, random.Random(f"{SEED} workers"))
         rows = RowFaults(self, random.Random(f"{SEED} rows"))
-        holds = TaskHolds(random.Random(f"{SEED} tasks"), *chaos_jobs.TASKS)
+        holds = TaskHolds(random.Random(f"{SEED} tasks"), *chaos_jobs.TASKS, chaos_items.plain)
         enqueued = self.enqueue_during([*kinds, workers, rows, holds])
         holds.end()
         # Outages put off the recovery of leases, and a kill excuses their loss. Neither hits these.
@@ -94,6 +94,9 @@ class ChaosTests(ProcessTestCase):
         stories += [f"=== did not end with 0\n{worker.said[-3000:]}" for worker in bad]
         if stories:
             self.fail("\n".join(stories))
+        self.assertEqual(self.marks("mixed"), [], "Calls mixed tenants.")
+        self.assertEqual(chaos_items.with_wrong_results(), set())
+        self.assertTrue(Job.objects.filter(metadata_text__contains='"call"').exists())
 
     def enqueue_during(self, faults):
         """Enqueue jobs while there are faults, each kind in a thread; return the jobs' ids."""
@@ -104,6 +107,8 @@ class ChaosTests(ProcessTestCase):
             threads = [pool.submit(self.cause, kind, until) for kind in faults]
             while time.monotonic() < until:
                 enqueued.update(chaos_jobs.enqueue_some(rng))
+                if rng.random() < 0.2:
+                    enqueued.update(chaos_items.enqueue_some(rng))
                 time.sleep(rng.uniform(0.0, 0.5))
         for thread in threads:
             thread.result()

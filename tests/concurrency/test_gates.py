@@ -25,7 +25,7 @@ from django_nobroker import Batch, Job, Limit, Queue, QueueError, Rate, Unique, 
 from django_nobroker.models import UNFINISHED, Ticket
 from django_nobroker.transitions.gates.admission import ROUND_SIZE
 
-from .programs import gated_tasks
+from .programs import chaos_items, gated_tasks
 from .programs.held_tasks import TaskHolds
 from .stage import DEADLINE, PREFETCH, PREVIOUS, QUICK, ProcessTestCase
 
@@ -40,6 +40,13 @@ GATES = {
     "rate": Rate(4, per=0.5, key="{rate}"),
     "ordered": "{ordered}",
     "unique": Unique("{unique}"),
+}
+# The same keys for a task with @many, whose argument is the payload.
+ITEM_GATES = {
+    "limit": [Limit(2, key="{items[limit]}"), LIMITS[1]],
+    "rate": Rate(4, per=0.5, key="{items[rate]}"),
+    "ordered": "{items[ordered]}",
+    "unique": Unique("{items[unique]}"),
 }
 # Beside "work": a queue without a worker, one that only this release serves, and one whose only
 # worker is always busy with a long job.
@@ -112,6 +119,7 @@ class ChaosTests(ProcessTestCase):
         self.assertLessEqual(self.most_admitted, ROUND_SIZE)
         self.assertFalse(self.starved, "Jobs that were next in a busy queue gave way.")
         self.assertFalse(violations, self.everything_said())
+        self.assertEqual(chaos_items.with_wrong_results(), set())
         self.assertTrue(previous or not PREVIOUS)
 
     def enqueue_unserved(self):
@@ -242,6 +250,11 @@ class ChaosTests(ProcessTestCase):
             task = self.random.choice(self.holds.tasks).using(**options)
             ids = [task.enqueue(**keys, **dict(payload)).id for _ in range(number)]
             return list(Job.objects.filter(pk__in=ids))
+        if names and not payload and self.random.random() < 0.3:
+            task = self.random.choice([chaos_items.gated_plain, chaos_items.gated_atomic])
+            options |= {name: ITEM_GATES[name] for name in options.keys() & names}
+            ids = chaos_items.enqueue(task.using(**options), [keys] * number)
+            return list(Job.objects.filter(pk__in=ids))
         return self.queue.enqueue_many([keys | dict(payload)] * number, **options)
 
     def enqueue_exclusive(self):
@@ -287,6 +300,7 @@ class History:
         self.jobs = Job.objects.in_bulk()
         for job in self.jobs.values():
             job.payload.update(job.payload.get("kwargs", {}))
+            job.payload.update(job.payload.get("items", {}))
         latest = {(run["start"], run["job"]): run for run in map(json.loads, marks)}
         self.runs = [SimpleNamespace(**latest[key]) for key in sorted(latest)]
         self.last_runs = {run.job: run for run in self.runs}

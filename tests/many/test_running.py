@@ -32,7 +32,7 @@ class RunningTests(ManyCase, TransactionTestCase):
         self.put(tasks.plain, range(95))
         stats = work(concurrency=4)
         self.assertCountEqual([item for call in calls for item in call], range(95))
-        self.assertEqual((stats.acked, max(self.sizes)), (95, 10))
+        self.assertEqual((stats.succeeded, max(self.sizes)), (95, 10))
 
     def test_burst_waits_for_the_wait(self):
         self.put(tasks.waits_briefly, "ab")
