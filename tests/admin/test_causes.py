@@ -128,12 +128,11 @@ class RowTests(CauseCase):
 
     def test_invalid_cause_is_refused(self):
         dead()
-        for value in ("", "x", "not", "0-abc", f"{'f' * 5000}-{'0' * 16}"):
+        for value in ("", "x", "\0", "not", "0-abc", f"{'f' * 5000}-{'0' * 16}"):
             with self.subTest(value[:9]):
                 page = self.client.get(LETTERS, {"cause": value})
                 self.assertContains(page, "is not a valid cause")
                 self.assertEqual(page.context["cl"].result_count, 0)
-        self.assertRedirects(self.client.get(LETTERS, {"cause": "\0"}), f"{LETTERS}?e=1")
 
     def test_retries_are_run_or_cancelled_by_cause(self):
         down = fail(2, error=OSError("503 Service Unavailable"))

@@ -80,7 +80,7 @@ class DependantTests(ActionCase):
         middle = Queue("mail").enqueue(None, after=batch)
         Queue("mail").enqueue(None, after=[batch, middle])
         batch.cancel()
-        question = self.press(self.client.get(f"{BATCHES}{batch.id}/change/"), "/do/retry/")
+        question = self.press(self.client.get(f"{BATCHES}{batch.id}/change/"), "/do/resume/")
         self.assertRegex(question.text, r"This also revives 2 cancelled jobs .*: mail \(2\)")
 
 
@@ -149,7 +149,7 @@ class FindingTests(ActionCase):
                 self.assertEqual(self.listed(page), set())
 
     def test_nul_in_a_filter_is_no_server_error(self):
-        self.assertEqual(self.client.get(JOBS, {"day": "\0"}).status_code, 302)
+        self.assertContains(self.client.get(JOBS, {"day": "\0"}), "is not a valid day")
 
     def test_older_than_is_a_choice_and_the_fields_name_their_zone(self):
         old, _ = self.dead(), self.dead()

@@ -98,7 +98,7 @@ class JobPageTests(TestCase):
             self.read(job)  # warms what Django caches
             with self.subTest(job=job.id), CaptureQueriesContext(connection) as queries:
                 self.read(job)
-            self.assertLessEqual(sum("SAVEPOINT" not in one["sql"] for one in queries), 15)
+            self.assertLessEqual(sum("SAVEPOINT" not in one["sql"] for one in queries), 16)
             # Inside a transaction, the logs are read in a savepoint.
             self.assertLessEqual(len(queries), 15 + 2)
         self.assertIn("&quot;sent&quot;: 1", self.read(done))

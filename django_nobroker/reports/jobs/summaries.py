@@ -61,14 +61,22 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
         now=Now(), awaited=awaited_name()
     )
     budget = BUDGET
-    for job in _with_small_texts(rows):
-        is_needed = (not with_secrets and _has_text(job)) or _may_name_secret(job)
-        if job.small_payload is None and is_needed and job.payload_bytes <= budget:
-            budget -= _fetch_payload(job)
-        job.summary = _summary(job, with_secrets=with_secrets)
-        # Afterwards: until the summary has imported the task, each argument may be a secret.
-        job.masked_names = _masked_names(job)
-        yield job
+    left = _with_small_texts(rows)
+    while chunk := list(islice(left, CHUNK)):
+        large = {}
+        for job in chunk:
+            is_needed = (not with_secrets and _has_text(job)) or _may_name_secret(job)
+            if job.small_payload is None and is_needed and job.payload_bytes <= budget:
+                budget -= job.payload_bytes
+                large[job.pk] = job
+        fetched = Job.objects.using(rows.db).filter(pk__in=list(large))
+        for pk, text in fetched.values_list("pk", "payload_text"):
+            large[pk].payload_text = text
+        for job in chunk:
+            job.summary = _summary(job, with_secrets=with_secrets)
+            # Afterwards: until the summary has imported the task, each argument may be a secret.
+            job.masked_names = _masked_names(job)
+            yield job
 
 
 def read_masked(

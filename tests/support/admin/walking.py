@@ -103,6 +103,8 @@ class _Forms(HTMLParser):
             if tag == "button":
                 self.open = self.buttons[-1]
                 self.open["text"] = ""
+        elif "form" in attrs:
+            self.by_id[attrs["form"]]["data"][attrs["name"]] = [attrs["value"]]
         elif self.form is None:
             return
         elif tag == "option" and attrs["value"]:
