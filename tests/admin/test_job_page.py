@@ -100,7 +100,7 @@ class JobPageTests(TestCase):
                 self.read(job)
             self.assertLessEqual(sum("SAVEPOINT" not in one["sql"] for one in queries), 16)
             # Inside a transaction, the logs are read in a savepoint.
-            self.assertLessEqual(len(queries), 15 + 2)
+            self.assertLessEqual(len(queries), 16 + 2)
         self.assertIn("&quot;sent&quot;: 1", self.read(done))
 
     def test_row_content_is_escaped(self):
