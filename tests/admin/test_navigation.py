@@ -36,7 +36,13 @@ class BarTests(PageTestCase):
         queue.enqueue_many(range(3), delay=3600)
         Queue("bulk").enqueue_many(range(6))
         self.expected = {"ready": "6", "scheduled": "3", "retrying": "2", "blocked": "1"}
-        self.expected |= {"running": "1", "done": "1", "dead": "1", "cancelled": "0", "stopping": "0"}
+        self.expected |= {
+            "running": "1",
+            "done": "1",
+            "dead": "1",
+            "cancelled": "0",
+            "stopping": "0",
+        }
 
     @tag("exhaustive")
     def test_each_count_is_that_of_the_page_that_it_opens(self):
