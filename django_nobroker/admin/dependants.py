@@ -94,6 +94,7 @@ def _by_task(alias: str, ids: Collection[int], **filters: object) -> Counter[str
 
 
 def _sentence(text: str, tasks: Counter[str]) -> str:
-    named = [f"{name} ({number(count)})" for name, count in tasks.most_common(MOST_NAMED)]
+    largest = sorted(tasks, key=lambda name: (-tasks[name], name))[:MOST_NAMED]
+    named = [f"{name} ({number(tasks[name])})" for name in largest]
     named += ["…"] if len(tasks) > MOST_NAMED else []
     return text % {"count": number(tasks.total()), "tasks": ", ".join(named)} if tasks else ""

@@ -187,7 +187,7 @@ class TruthTests(Case):
         mail = Queue("mail").enqueue(None, after=letter)
         Queue("files").enqueue(None, after_ended=mail)
         admit()
-        for action, named in (("discard", "it: files (1)."), ("skip", "them: mail (1), files (1)")):
+        for action, named in (("discard", "it: files (1)."), ("skip", "them: files (1), mail (1)")):
             question = self.ask(LETTERS, action, letter)
             self.assertContains(question, f"will start once nothing else holds {named}")
 
