@@ -11,6 +11,7 @@ from django.utils import timezone
 from django_nobroker import Job, Limit, QueueError, Rate, Reject, Unique, many, task
 from django_nobroker.tasks import FRAMEWORK
 from django_nobroker.tasks.framework import InvalidTask
+from django_nobroker.tasks.items import many_of
 from django_nobroker.testing import run_due
 from tests.support.rows import alter
 
@@ -39,7 +40,6 @@ class RefusalTests(TestCase):
             "below @task": lambda: many(9)(tasks.ordinary),
             "needs the size": lambda: many(one),
             "1000": lambda: many(1001),
-            "one tenant": lambda: many(9, ignore_metadata=["tenant"]),
             "a list of keys": lambda: many(9, ignore_metadata="request"),
         }
         for message, declare in cases.items():
@@ -48,6 +48,11 @@ class RefusalTests(TestCase):
                 self.assertRaisesMessage((QueueError, InvalidTask), message),
             ):
                 declare()
+
+    def test_tenant_is_never_ignored(self):
+        with self.assertWarnsMessage(RuntimeWarning, "one tenant"):
+            function = many(9, ignore_metadata=["tenant", "request"])(one)
+        self.assertEqual(many_of(function).ignored & {"tenant", "request"}, {"request"})
 
     def test_several_items_are_no_item(self):
         for call in (tasks.plain.enqueue, tasks.typed.enqueue, tasks.plain.call):

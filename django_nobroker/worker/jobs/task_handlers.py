@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
-from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
@@ -27,11 +26,9 @@ from ...integrations import adapters
 from ...interrupts import Limits
 from ...models import Job
 from ...outcomes import Snooze
-from ...output.texts import remember_secrets
 from ...policies import Policy, policy_of
-from ...tasks import calls, items, typed
+from ...tasks import calls, typed
 from ...tasks.calls import mismatch
-from ...tasks.item_outcomes import WrongShape
 from ...tasks.signals import is_received, log_state, send_signal
 from ...values.arguments import can_call, find_function
 from ..project import main_thread_advice
@@ -225,90 +222,6 @@ class TaskHandler(Handler):
             self._is_misfit_logged = True
             log_unknown(misfit, self.name)
         return misfit
-
-
-class ManyHandler(TaskHandler):
-    """Runs a task with @many, for a job and its companions.
-
-    An error that concerns one item becomes its job's `own_failure`. A job alone raises it too, so
-    that middleware and a transaction see it.
-    """
-
-    def __init__(self, task: Task[..., Any], path: str, many: items.Many) -> None:
-        super().__init__(task, path)
-        self.many = many
-
-    def bind(self, claimed: ClaimedJob) -> Callable[[], Any]:
-        """Return a function that calls the task with the items of the remaining jobs."""
-        found: dict[ClaimedJob, Any] = {}
-        payloads: list[Any] = []
-        for one in claimed.call_jobs:
-            one.is_item, one.is_left_out = True, one is not claimed and one.is_too_late
-            if not one.is_left_out:
-                self._add_item(claimed, one, found, payloads)
-        if claimed.companions:
-            # An error or a log line may quote any of them.
-            remember_secrets(claimed.job, self.many.parameter, payloads)
-            for one in claimed.companions:
-                one.job.received_texts = claimed.job.received_texts
-
-        def take() -> tuple[list[ClaimedJob], list[Any]]:
-            jobs = claimed.remaining if claimed.companions else [claimed]
-            given = [found[one] for one in jobs]
-            for one in jobs:
-                one.has_item = True
-            # The function may change its items, and an atomic call may be repeated.
-            return jobs, deepcopy(given) if self.policy.atomic and claimed.companions else given
-
-        def call() -> Any:
-            jobs, given = take()
-            return zip(jobs, self.many.call(given) if jobs else (), strict=True)
-
-        async def acall() -> Any:
-            jobs, given = take()
-            return zip(jobs, await self.many.acall(given) if jobs else (), strict=True)
-
-        return acall if self.is_async else call
-
-    def _add_item(
-        self, first: ClaimedJob, one: ClaimedJob, found: dict[ClaimedJob, Any], payloads: list[Any]
-    ) -> None:
-        is_large = not one.job.holds("payload_text")
-        try:
-            if is_large:
-                read_payload(one.job)
-            call = read_call(one)
-            args, kwargs = self.arguments(one, call)
-        except (QueueError, SerializationError, Snooze, UnknownTask) as error:
-            self._fail(first, one, error)
-        except Error:
-            first.fault = one.fault
-            raise
-        else:
-            [found[one]] = [*args, *kwargs.values()]
-            payloads += [*call.args, *call.kwargs.values()]
-        if is_large:
-            one.job.unload_payload()
-
-    def stored(self, claimed: ClaimedJob, value: Any) -> str | None:
-        """Give each job its result or its error; return the first job's result."""
-        for one, outcome in value:
-            if isinstance(outcome, BaseException):
-                one.fault = Fault.PERMANENT if type(outcome) is WrongShape else None
-                self._fail(claimed, one, outcome)
-                continue
-            try:
-                one.result = super().stored(one, outcome)
-            except (TypeError, ValueError, RecursionError) as error:
-                self._fail(claimed, one, error)
-        return claimed.result
-
-    def _fail(self, first: ClaimedJob, one: ClaimedJob, error: BaseException) -> None:
-        one.own_failure = error, one.fault
-        if not first.companions:
-            raise error
-        # The first job's fault is that of the call.
-        one.fault = None
 
 
 class Forwarder(Handler):
