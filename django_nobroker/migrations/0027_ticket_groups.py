@@ -1,14 +1,16 @@
-from django.db import migrations, models
+from django.db import models
 
 import django_nobroker.db.indexes
-from django_nobroker.sql.migrating import RepeatableMigration
+from django_nobroker.sql.migrating import AddIndexOnline, RepeatableMigration
 
 
 class Migration(RepeatableMigration):
+    atomic = False
+
     dependencies = [("nobroker", "0026_queue_paused_until")]
 
     operations = [
-        migrations.AddIndex(
+        AddIndexOnline(
             model_name="ticket",
             index=django_nobroker.db.indexes.PartialIndex(
                 fields=["rank", "kind", "queue", "check_at", "id"],
