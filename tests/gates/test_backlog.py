@@ -5,6 +5,7 @@ from unittest import mock
 
 from django.db import connection, transaction
 from django.test import TestCase, tag
+from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, Limit, Queue, Rate, Unique, sql
 from django_nobroker.db.clock import Ahead, Now
@@ -103,6 +104,21 @@ class BacklogTests(GatesMixin, TestCase):
         admit()
         self.check_job_amid_backlog("unique", "unique", queue="urgent")
 
+    def test_more_queues_take_no_more_statements(self):
+        def statements(queues):
+            with transaction.atomic():
+                for number in range(queues):
+                    self.enqueue(1, "limit", queue=f"later{number}", delay=HOUR)
+                admit()
+                for number in range(queues):
+                    self.enqueue(4 * SIZE // queues, queue=f"due{number}")
+                with CaptureQueriesContext(connection) as sent:
+                    run_round("default")
+                transaction.set_rollback(True)
+            return len(sent)
+
+        self.assertLessEqual(statements(SIZE), statements(1))
+
     def test_backlog_drains_beside_more_urgent_jobs_than_a_round_admits(self):
         backlog = self.enqueue(3 * SIZE, priority=-10)
         for _ in range(3):
@@ -139,6 +155,7 @@ class GroupTests(TestCase):
         due = sql.TicketGroups(sql.dialect(connection), connection, now)
         self.assertEqual(due.find(100), sorted(expected))
         self.assertEqual(due.find(4), sorted(expected)[:4])
-        self.assertEqual(
-            {group: due.oldest(group, ("id",), 9) for group in due.find(100)}, expected
-        )
+        groups = due.find(100)
+        for most in (1, 9):
+            pages = [expected[group][:most] for group in groups]
+            self.assertEqual(due.oldest(groups, ("id",), most), pages)
