@@ -10,6 +10,7 @@ from django_nobroker.models import GateLock, Ticket
 from django_nobroker.transitions import settle
 from django_nobroker.transitions.gates import inbox
 from django_nobroker.transitions.gates.admission import AdmissionRound, run_round
+from django_nobroker.transitions.moves import PLACE
 from tests.support.preparing import as_worker, needs_preparing
 from tests.support.statements import Fast, ask, counted, execute
 from tests.support.work import fresh
@@ -84,6 +85,15 @@ class CombinedTests(Fast, GatesMixin, TransactionTestCase):
                 jobs = self.queue.enqueue_many(keys, ordered="{payload}")
                 run_round("default")
                 self.assertEqual(rows(*jobs).due().count(), number)
+
+    def test_one_statement_updates_and_deletes_tickets_and_moves_jobs(self):
+        first, second = self.queue.enqueue_many("ab", ordered="key")
+        kept, deleted = Ticket.objects.order_by("job").values_list("pk", flat=True)
+        placed = [(job.id, job.fence, "2020-01-02 03:04:05+00:00") for job in (first, second)]
+        with self.assertNumQueries(1):
+            sql.combined.write(connection, {kept: {"state": "holding"}}, [deleted], PLACE, placed)
+        self.assertEqual(list(Ticket.objects.values_list("pk", "state")), [(kept, "holding")])
+        self.assertEqual(rows(first, second).due().count(), 2)
 
     def test_ack_asks_for_a_round_and_writes_an_event_only_if_the_job_is_held(self):
         self.queue.enqueue("a", ordered="key")
