@@ -5,7 +5,7 @@ import threading
 from contextlib import closing
 from unittest import mock, skipUnless
 
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.contrib.auth.models import Group
 from django.db import connection, connections
 from django.test import TransactionTestCase, tag
@@ -73,6 +73,16 @@ class SyncThreadTests(Quiet, TransactionTestCase):
         test_poolers.PoolTests.pool(self, min_size=2, max_size=2)
         self.run_jobs(self.note_driver)
         self.assert_each_had_its_own_session()
+
+    def test_own_thread_sensitive_contexts_do_not_share_a_thread(self):
+        async def thread_of_context():
+            async with ThreadSensitiveContext():
+                return await sync_to_async(threading.current_thread)()
+
+        async def two_contexts():
+            return await asyncio.gather(thread_of_context(), thread_of_context())
+
+        self.run_jobs(lambda job: self.assertIsNot(*asyncio.run(two_contexts())))
 
     def test_nested_loop_is_refused_instead_of_hanging(self):
         def handler(job):
