@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import threading
 from contextlib import suppress
+from contextvars import Context
 from unittest import mock, skipIf
 
 from asgiref.sync import sync_to_async
@@ -347,7 +348,8 @@ class WorkerTests(Calls, TransactionTestCase):
     def test_no_call_begins_after_the_job_is_cancelled(self):
         def handler(job):
             self.pay(job, "a")
-            Queue().cancel(id=job.id)
+            # By somebody else: a job that cancels itself and then stops is dead.
+            Context().run(Queue().cancel, id=job.id)
             self.pay(job, "b")
 
         self.work(handler)

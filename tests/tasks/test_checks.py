@@ -159,10 +159,11 @@ class PolicyCheckTests(SimpleTestCase):
             self.assertIn("E055", self.check("limit=Limit(1, key='{host}')", "host"))
 
     def test_own_limit_beside_another_of_the_queue_needs_own_gates(self):
-        gates = {"limit": Limit(2, key="erp")}
+        # The check also sees the tasks that other tests have imported, so they mustn't have the key.
+        gates = {"limit": Limit(2, key="own-gates")}
         with self.settings(NOBROKER={"GATES": gates}):
             self.assertRegex(self.check("limit=Limit(1)"), "E070.*tasks.sample.*OWN_GATES")
-            for option in ("limit=False", "limit=Limit(2, key='erp')", "rate=Rate(1)"):
+            for option in ("limit=False", "limit=Limit(2, key='own-gates')", "rate=Rate(1)"):
                 self.assertNotIn("checked.tasks.sample has", self.check(option))
         with self.settings(NOBROKER={"GATES": gates, "OWN_GATES": "add"}):
             self.assertEqual(self.check("limit=Limit(1)"), "")
