@@ -35,6 +35,7 @@ FILES = [
     File("blank-email.csv", CLEAN.replace(ANN, "").encode(), [BOB], "This field is required."),
     File("surplus.csv", CLEAN.replace("Ann", "Lee, Ann").encode(), [BOB], "Too many cells."),
     File("shift.csv", f"email,name,note\n{ANN},Lee, Ann,\n{BOB},Bob,".encode(), [BOB], "Too many"),
+    File("tight.csv", f"email,name,note\n{ANN},Lee,Ann,\n{BOB},Bob,".encode(), [BOB], "Too many"),
     File("last-separator.csv", f"email,name\n{ANN},Ann,\n{BOB},Bob,".encode(), [ANN, BOB]),
     File("comma-in-header.csv", f"Name, first;Email\nAnn;{ANN}\nBob;{BOB}".encode(), [ANN, BOB]),
     File("two-lines.csv", f'"Our\nID";Email;Name\n1;{ANN};Ann\n2;{BOB};Bob'.encode(), [ANN, BOB]),

@@ -3,6 +3,7 @@
 import csv
 import io
 import re
+from itertools import pairwise
 
 
 class BadFile(Exception):
@@ -23,7 +24,7 @@ def read_rows(file, columns):
             for number, cells in enumerate(reader, 2):
                 if "".join(cells).strip():
                     row = dict(zip(header, cells, strict=False))
-                    yield number, row | {None: has_too_many(cells, len(header))}
+                    yield number, row | {None: has_too_many(cells, len(header), separator)}
         except UnicodeError:
             raise BadFile('This is not a CSV file in UTF-8. Save it as "CSV UTF-8".') from None
         except csv.Error as error:
@@ -46,8 +47,10 @@ def column_names(cells):
     return [name if start in names else start for name, start in zip(names, starts, strict=True)]
 
 
-def has_too_many(cells, width):
+def has_too_many(cells, width, separator):
     """A row may end in a separator, unless it seems to have "Doe, Jane" without quotes."""
     surplus = cells[width:]
+    are_words = [any(map(str.isalpha, cell)) and "@" not in cell for cell in cells]
     is_split = any(cell.startswith(" ") and cell.strip() for cell in cells[1:])
+    is_split |= separator == "," and any(map(all, pairwise(are_words)))
     return bool("".join(surplus).strip() or (surplus and is_split))
