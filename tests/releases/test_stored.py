@@ -124,7 +124,7 @@ class StoredRowsTests(Quiet, TransactionTestCase):
         self.assertCountEqual(previous.calls, ["second", "debounced", 4, 5])
         [resumed] = enqueued(previous.resumable, state="done")
         result = previous.resumable.get_result(str(resumed.pk))
-        self.assertEqual(result.return_value, ["paid", "approved"])
+        self.assertEqual(result.return_value, ["paid", {"sum": 15}, "approved"])
 
         previous.calls.clear()
         transitions.resume_task("default", previous.held)
@@ -135,3 +135,10 @@ class StoredRowsTests(Quiet, TransactionTestCase):
         [collected] = enqueued(previous.collect, state="done")
         result = previous.collect.get_result(str(collected.pk))
         self.assertEqual(result.return_value, ["now", "later"])
+
+        # The rate's hour, the pause and the cancelled job's lease end, and then its grace period.
+        previous.calls.clear()
+        for seconds in (3600, 60):
+            advance(seconds)
+            run_due()
+        self.assertCountEqual(previous.calls, ["third", "rested", "after the cancelled"])

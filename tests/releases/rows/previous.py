@@ -1,6 +1,6 @@
 """Writes unfinished work of each feature that has rows of its own, with the last release's API."""
 
-from django_nobroker import Batch, Limit, Rate, Snooze, Unique, schedule, send, task
+from django_nobroker import Batch, Job, Limit, Queue, Rate, Snooze, Unique, schedule, send, task
 from django_nobroker import transitions as operate
 from django_nobroker.testing import run_due
 
@@ -40,11 +40,13 @@ def resumable(context):
     job = context.job
     paid = job.step("pay", note.call, "paid")
     with job.each(range(6), chunk_size=2, name="rows") as rows:
+        rows.state = {"sum": 0}
         for row in rows:
             if is_writing and row == 4:
                 raise Snooze(3600)
+            rows.state["sum"] += row
             calls.append(row)
-    return [paid, job.receive("approval")]
+    return [paid, rows.state, job.receive("approval")]
 
 
 def write():
@@ -63,5 +65,11 @@ def write():
     held.enqueue()
     operate.pause_task("default", held)
     schedule("nightly", note, args=["nightly"], every=365 * 24 * 3600)
+    note.using(queue_name="resting").enqueue("rested")
+    Queue("resting").pause(7200)
+    parent = Queue("parents").enqueue("cancelled while it runs")
+    note.using(queue_name="clean-ups", after_ended=parent).enqueue("after the cancelled")
+    Queue("parents").lease(visibility_timeout=7200)
+    Job.objects.filter(pk=parent.pk).cancel()
     run_due("features")
     send(result, "approval", "approved")
