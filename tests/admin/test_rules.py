@@ -5,8 +5,10 @@ import sqlite3
 from contextlib import closing, contextmanager
 from unittest import mock, skipUnless
 
+from django.apps import apps
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
+from django.contrib.contenttypes.models import ContentType
 from django.db import connection, transaction
 from django.test import Client, TestCase, TransactionTestCase, tag
 
@@ -174,6 +176,9 @@ class ClickTests(Site, TestCase):
 class LockTests(Site, TransactionTestCase):
     def test_every_page_opens_while_another_connection_has_the_write_lock(self):
         stop_one()
+        # `migrate` creates these, but the suite's flush doesn't.
+        ContentType.objects.clear_cache()
+        ContentType.objects.get_for_models(*apps.get_models())
         self.enterContext(mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True))
         self.enterContext(mock.patch.object(connection, "transaction_mode", "IMMEDIATE"))
         connection.cursor().execute("PRAGMA busy_timeout = 0")
