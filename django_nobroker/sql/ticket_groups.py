@@ -68,7 +68,7 @@ HAVING MIN(check_at) <= %s ORDER BY {self._columns} {self._limit(most)}"""
         page = f"""SELECT id FROM (SELECT id FROM {self._indexed}
 WHERE {condition} ORDER BY {order} {self._limit(most)}) page"""
         ids: set[int] = set()
-        for some in chunked(groups, LINES_PER_UNION):
+        for some in chunked(list(groups), LINES_PER_UNION):
             query = " UNION ALL ".join([page] * len(some))
             params = [value for group in some for value in group]
             ids.update(pk for (pk,) in fetch(self._connection, query, params))

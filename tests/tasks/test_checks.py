@@ -159,7 +159,7 @@ class PolicyCheckTests(SimpleTestCase):
             self.assertIn("E055", self.check("limit=Limit(1, key='{host}')", "host"))
 
     def test_own_limit_beside_another_of_the_queue_needs_own_gates(self):
-        # The check also sees the tasks that other tests have imported, so they mustn't have the key.
+        # The check also sees the tasks that other tests have imported, so the key is unique.
         gates = {"limit": Limit(2, key="own-gates")}
         with self.settings(NOBROKER={"GATES": gates}):
             self.assertRegex(self.check("limit=Limit(1)"), "E070.*tasks.sample.*OWN_GATES")
