@@ -15,7 +15,14 @@ TUTORIAL = "docs/tutorial/first-job.md"
 # Guides that build a program in stages. Their tests paste them into a project of their own.
 PROGRAMS = {
     f"docs/how-to/{name}.md"
-    for name in ("heavy-jobs", "imports-and-exports", "slow-apis", "tenants", "webhooks")
+    for name in (
+        "heavy-jobs",
+        "imports-and-exports",
+        "keep-in-step",
+        "slow-apis",
+        "tenants",
+        "webhooks",
+    )
 }
 PROGRAMS.add("docs/reference/signals.md")
 
