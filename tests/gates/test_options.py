@@ -41,6 +41,7 @@ class DefinitionTests(SimpleTestCase):
             ("count of a Limit", lambda: Limit(0)),
             ("count of a Limit", lambda: Limit(True)),
             ("count of a Rate", lambda: Rate(2**31)),
+            ("Rate(5, per=1)", lambda: Rate("5/s")),
             ("per must", lambda: Rate(1, per=0)),
             ("per must", lambda: Rate(1, per=1e10)),
             ("until must", lambda: Unique(until="ever")),

@@ -341,6 +341,10 @@ class KeyTests(Quiet, TestCase):
         with self.assertRaisesRegex(TypeError, "does not accept colour. Valid options are"):
             samples.task(colour="red")(samples.send)
 
+    def test_option_of_unique_is_refused_with_advice(self):
+        with self.assertRaisesMessage(TypeError, "Use unique=Unique(debounce=...)"):
+            samples.add.using(debounce=5)
+
     def test_options_of_other_queue_libraries_are_refused_with_advice(self):
         for name, advice in (
             ("max_retries", "@policy(max_attempts=...)"),
