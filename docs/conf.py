@@ -1,4 +1,4 @@
-"""Sphinx configuration. The navigation is generated from the sections and links of README.md."""
+"""Sphinx configuration. The navigation is generated from the lists in README.md and contents/."""
 
 import re
 import shutil
@@ -61,15 +61,21 @@ def link_to_django(app, doctree):
             link.append(code)
 
 
+def toctree(text, caption=""):
+    """Return a hidden toctree of the pages whose links begin the list items of a text."""
+    pages = re.findall(r"^(?:-|\d+\.) \[.+?]\(([\w./-]+)\.md\)", text, re.MULTILINE)
+    options = [":hidden:", f":caption: {caption}"] if caption else [":hidden:"]
+    return "\n".join(["", "```{toctree}", *options, "", *pages, "```", ""])
+
+
 def add_navigation(app, docname, source):
-    """Append a hidden toctree to the home page for each of its sections."""
-    if docname != root_doc:
-        return
-    for section in source[0].split("\n## ")[1:]:
-        caption = section.partition("\n")[0]
-        pages = "\n".join(dict.fromkeys(re.findall(r"]\(([\w/-]+)\.md\)", section)))
-        source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{pages}\n```\n"
-    source[0] += "\n```{toctree}\n:hidden:\n\nIndex of Python names <genindex>\n```\n"
+    """Give the sidebar a group for each section of the home page, and fold those of contents/."""
+    if docname == root_doc:
+        for section in source[0].split("\n## ")[1:]:
+            source[0] += toctree(section, caption=section.partition("\n")[0])
+        source[0] += "\n```{toctree}\n:hidden:\n\nIndex of Python names <genindex>\n```\n"
+    elif docname.startswith("contents/"):
+        source[0] += toctree(source[0])
 
 
 def add_changelog(app, docname, source):

@@ -30,6 +30,7 @@ FENCE = re.compile(r"^( *)```([^\n`]*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 HEADING = re.compile(r"^(#{1,4}) (.+)$", re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 FILE = re.compile(r"# ((?:\w+/)*\w+)\.py$")
+LISTED = re.compile(r"^(?:-|\d+\.) \[.+?]\(([\w./-]+\.md)\)", re.MULTILINE)
 ROW = re.compile(r"^\| *`([^`]+)`", re.MULTILINE)
 
 
@@ -133,6 +134,17 @@ def cells(text):
 def page(name):
     """Return the page with this path, from the root of the repository."""
     return Page(ROOT / name)
+
+
+def listed(index):
+    """Return the pages that an index lists, each followed by those that it lists in turn."""
+    found = []
+    for link in LISTED.findall(index.prose):
+        entry = page((index.path.parent / link).resolve().relative_to(ROOT).as_posix())
+        found.append(entry)
+        if entry.path.parent.name == "contents":
+            found += listed(entry)
+    return found
 
 
 @cache

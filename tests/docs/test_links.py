@@ -2,7 +2,7 @@
 
 from django.test import SimpleTestCase
 
-from .pages import DOCS, ROOT, page, pages
+from .pages import DOCS, ROOT, TUTORIAL, Page, listed, page, pages
 
 
 class LinkTests(SimpleTestCase):
@@ -28,9 +28,14 @@ class LinkTests(SimpleTestCase):
         if fragment:
             self.assertIn(fragment, page(str(target.relative_to(ROOT))).anchors)
 
-    def test_every_page_is_reached_from_the_index(self):
-        index = page("docs/README.md")
-        linked = {(DOCS / link.partition("#")[0]).resolve() for link in index.links}
-        for path in sorted(DOCS.rglob("*.md")):
-            if path != index.path:
-                self.assertIn(path, linked)
+    def test_navigation_lists_every_page_once(self):
+        home = page("docs/README.md")
+        self.assertCountEqual([entry.path for entry in [home, *listed(home)]], DOCS.rglob("*.md"))
+
+    def test_first_ten_pages_cover_the_essentials(self):
+        home = page("docs/README.md")
+        first = [entry.name for entry in listed(Page(home.path, home.section("Start here")))]
+        self.assertLessEqual(len(first), 10)
+        self.assertEqual(listed(home)[0].name, TUTORIAL)
+        for name in ("django-tasks", "periodic-jobs", "test", "deploy"):
+            self.assertIn(f"docs/how-to/{name}.md", first)

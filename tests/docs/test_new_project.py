@@ -15,7 +15,7 @@ from django.test import SimpleTestCase, tag
 
 from tests.support.processes import alone, environment, finish, spawn
 
-from .pages import PROGRAMS, TUTORIAL, page, pages
+from .pages import PROGRAMS, TUTORIAL, listed, page, pages
 from .play import ALTERNATIVE, FLAGS, PYTEST, SHOWN_ONLY
 
 PRINT_MAIL = """
@@ -86,12 +86,14 @@ assert b"Thank you" in client.post("/", %r).content
 
 
 def guides():
-    """Return the guides that continue the quickstart, in the order of the home page's lists."""
-    lists = page("docs/README.md").text.partition("\n## ")[2]
-    names = dict.fromkeys(re.findall(r"\((how-to/[\w-]+\.md)\)", lists))
+    """Return the guides that continue the quickstart, in the order of the navigation."""
     # The bridge is for a project that has a Celery application.
-    paths = [f"docs/{name}" for name in names if "celery-bridge" not in name]
-    return [page(path) for path in paths if path not in PROGRAMS]
+    left_out = {*PROGRAMS, "docs/how-to/celery-bridge.md"}
+    return [
+        guide
+        for guide in listed(page("docs/README.md"))
+        if guide.name.startswith("docs/how-to/") and guide.name not in left_out
+    ]
 
 
 def additions():
