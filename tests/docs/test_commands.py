@@ -21,6 +21,7 @@ from django_nobroker.models import WorkerProcess
 from .pages import page, pages
 
 REFERENCE = "docs/reference/commands.md"
+WORKER = "docs/reference/worker.md"
 MANAGE = re.compile(r"manage\.py (nobroker(?:_\w+)?)\b(.*)")
 RUNTESTS = re.compile(r"python3 runtests\.py(.*)")
 
@@ -94,7 +95,8 @@ class ReferenceTests(SimpleTestCase):
     def test_every_command_has_a_section_and_every_section_a_command(self):
         headings = [h.strip("`") for h in page(REFERENCE).headings if h.startswith("`")]
         verbs = [f"nobroker {name}" for name in own_verbs()]
-        self.assertCountEqual(headings, command_names() + verbs)
+        self.assertIn("`nobroker_work`", page(WORKER).headings)
+        self.assertCountEqual([*headings, "nobroker_work"], command_names() + verbs)
 
     def test_every_option_is_described_and_exists(self):
         for name in command_names():
@@ -104,15 +106,19 @@ class ReferenceTests(SimpleTestCase):
                 for action in own_actions(parser_of(name))
                 for option in action.option_strings
             }
+            if name == "nobroker":
+                # Its introduction names the options that its verbs share.
+                described -= {"--help", "--yes"}
             # The introduction describes the option that all commands have.
             self.assertEqual(described, existing - {"--database"}, name)
 
     def described_options(self, name):
-        return options_in(page(REFERENCE).section(f"`{name}`").partition("\n###")[0])
+        reference = page(WORKER if name == "nobroker_work" else REFERENCE)
+        return options_in(reference.section(f"`{name}`").partition("\n###")[0])
 
-    def test_every_verb_and_alias_is_in_the_introduction(self):
+    def test_every_alias_is_in_the_introduction(self):
         introduction = page(REFERENCE).section("`nobroker`").partition("\n###")[0]
-        for name in found():
+        for name in found().keys() - own_verbs().keys():
             self.assertIn(f"`{name}`", introduction)
 
     def test_every_verb_is_described_with_its_options(self):
@@ -123,7 +129,7 @@ class ReferenceTests(SimpleTestCase):
             existing = {o for action in own_actions(parser) for o in action.option_strings}
             section = reference.section(f"`nobroker {name}`")
             described = options_in(section)
-            if "\n| Filters" in section:
+            if "\n| Filters" in section or "[filters](#choosing-jobs)" in section:
                 described |= options_in(reference.section("Choosing jobs"))
             if name == "enqueue":
                 described |= options_in(reference.section("Files"))
@@ -131,7 +137,7 @@ class ReferenceTests(SimpleTestCase):
                 self.assertEqual(described, existing - {"--database", "--json"})
 
     def test_every_default_is_right(self):
-        section = page(REFERENCE).section("`nobroker_work`")
+        section = page(WORKER).section("`nobroker_work`")
         for action in own_actions(parser_of("nobroker_work")):
             if not action.option_strings or action.default in (None, "", False):
                 continue

@@ -107,7 +107,8 @@ class CallTests(TestCase):
             async_to_sync(Queue().alease)()
 
     async def test_consumer_of_the_manual_settles_jobs(self):
-        [block] = page("docs/reference/queue.md").of("python")
+        blocks = page("docs/how-to/other-programs.md").blocks
+        [block] = [one for one in blocks if one.file == "shop.consumer"]
         exec(block.text, names := {})
         names["asyncio"] = mock.Mock(
             Event=asyncio.Event, wait_for=asyncio.wait_for, **{"sleep.side_effect": EOFError}

@@ -68,7 +68,8 @@ def hourly():
 
 def consumer():
     django.setup()
-    [block] = page("docs/reference/queue.md").of("python")
+    blocks = page("docs/how-to/other-programs.md").blocks
+    [block] = [one for one in blocks if one.file == "shop.consumer"]
     exec(block.text, names := {})
     asyncio.run(names["consume"](lambda payload: asyncio.to_thread(work)))
 
