@@ -15,7 +15,14 @@ TUTORIAL = "docs/tutorial/first-job.md"
 # Guides that build a program in stages. Their tests paste them into a project of their own.
 PROGRAMS = {
     f"docs/how-to/{name}.md"
-    for name in ("heavy-jobs", "imports-and-exports", "slow-apis", "tenants", "webhooks")
+    for name in (
+        "heavy-jobs",
+        "imports-and-exports",
+        "keep-in-step",
+        "slow-apis",
+        "tenants",
+        "webhooks",
+    )
 }
 PROGRAMS.add("docs/reference/signals.md")
 
@@ -23,6 +30,7 @@ FENCE = re.compile(r"^( *)```([^\n`]*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 HEADING = re.compile(r"^(#{1,4}) (.+)$", re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 FILE = re.compile(r"# ((?:\w+/)*\w+)\.py$")
+LISTED = re.compile(r"^(?:-|\d+\.) \[.+?]\(([\w./-]+\.md)\)", re.MULTILINE)
 ROW = re.compile(r"^\| *`([^`]+)`", re.MULTILINE)
 
 
@@ -126,6 +134,17 @@ def cells(text):
 def page(name):
     """Return the page with this path, from the root of the repository."""
     return Page(ROOT / name)
+
+
+def listed(index):
+    """Return the pages that an index lists, each followed by those that it lists in turn."""
+    found = []
+    for link in LISTED.findall(index.prose):
+        entry = page((index.path.parent / link).resolve().relative_to(ROOT).as_posix())
+        found.append(entry)
+        if entry.path.parent.name == "contents":
+            found += listed(entry)
+    return found
 
 
 @cache
