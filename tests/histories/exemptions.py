@@ -128,19 +128,6 @@ def parent_is_discarded_just_after_its_success(ledger, job, request):
 
 
 @exemption(
-    "reference/gates.md#when-a-job-fails-or-is-changed",
-    promises.message_is_stored_while_its_job_may_run,
-)
-def restart_drops_message_of_job_left_out(ledger, request):
-    """A restart deletes the checkpoints even of a job that stays behind its cancelled parent.
-
-    The operator has asked for that, and such a job hasn't started, so no step is repeated.
-    """
-    left = [job for job in request.jobs if job.state == "cancelled"]
-    return request.verb == "restart" and any(job.messages for job in left)
-
-
-@exemption(
     "how-to/incidents.md#undo-a-cancellation", promises.job_is_requeued_unless_a_parent_is_cancelled
 )
 def undo_leaves_once_expired_job(ledger, request):

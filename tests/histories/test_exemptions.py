@@ -84,14 +84,6 @@ HISTORIES = {
         call("ack"),
         call("delete", who="parent"),
     ],
-    "restart_drops_message_of_job_left_out": [
-        enqueue("parent"),
-        enqueue("dependant", after=("parent",), checkpoint="receive"),
-        call("send", who="dependant", value="yes"),
-        call("cancel", who="parent"),
-        ROUND,
-        call("restart", who="dependant"),
-    ],
     "undo_leaves_once_expired_job": [
         enqueue("expired", expires=10),
         call("wait", seconds=15),
