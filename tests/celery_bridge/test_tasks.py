@@ -26,7 +26,7 @@ from django_nobroker.celery import limits, outbox
 from django_nobroker.celery.app import app_with_tasks
 from django_nobroker.integrations import adapters
 from django_nobroker.models import Schedule
-from django_nobroker.reports.health.readiness import unrunnable
+from django_nobroker.reports.deploy_check import unrunnable
 from django_nobroker.testing import JobAssertions, run_due
 from tests.support.bridge import states
 

@@ -21,7 +21,7 @@ from django.utils import timezone
 from django_nobroker import Batch, Job, Queue, schedule
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
-from django_nobroker.reports.health import readiness
+from django_nobroker.reports import deploy_check
 from django_nobroker.sql import sqlite
 from django_nobroker.testing import run_due
 from tests.gates.base import admit
@@ -88,7 +88,7 @@ class TranscriptTests(Quiet, TestCase):
         # The manual's shop has a model for its customers.
         models = [*apps.get_models(), mock.Mock(_meta=mock.Mock(label_lower="shop.customer"))]
         self.enterContext(
-            mock.patch.object(readiness, "apps", mock.Mock(get_models=lambda **_: models))
+            mock.patch.object(deploy_check, "apps", mock.Mock(get_models=lambda **_: models))
         )
         for days in (7, 30):
             later = timezone.now() + timedelta(days=days, minutes=30)

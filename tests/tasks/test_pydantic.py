@@ -21,7 +21,7 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretSt
 
 import django_nobroker
 from django_nobroker import Job, QueueError, task
-from django_nobroker.reports.health.readiness import unrunnable
+from django_nobroker.reports.deploy_check import unrunnable
 from django_nobroker.tasks import FRAMEWORK, typed
 from django_nobroker.testing import JobAssertions, run_due
 from tests.support.rows import alter

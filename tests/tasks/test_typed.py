@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 from django_nobroker import Job, policy
-from django_nobroker.reports.health.readiness import unrunnable
+from django_nobroker.reports.deploy_check import unrunnable
 from django_nobroker.tasks.framework import task
 from django_nobroker.tasks.typed import parameters
 from django_nobroker.testing import JobAssertions, run_due

@@ -11,7 +11,7 @@ from django.test import TestCase
 
 from django_nobroker import Batch, Job, Limit, Queue, schedule, tasks
 from django_nobroker.models import Schedule
-from django_nobroker.reports.health import readiness
+from django_nobroker.reports import deploy_check
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.docs.pages import page
@@ -45,7 +45,7 @@ class CheckTests(TestCase):
         samples.add.enqueue(1)
         samples.tell.enqueue()
         Queue().enqueue(1)
-        self.assertEqual(list(readiness.unrunnable("default")), [])
+        self.assertEqual(list(deploy_check.unrunnable("default")), [])
         self.assertEqual(said()[1], 0)
 
     def test_schedule_with_ignored_arguments_is_named_and_passes(self):
@@ -83,7 +83,7 @@ class CheckTests(TestCase):
         for _ in range(3):
             insert(CALL, task="tests.task_samples.nosuch")
         insert(CALL, task="os.system", queue="other")
-        found = {(one.queue, one.task): one.count for one in readiness.unrunnable("default")}
+        found = {(one.queue, one.task): one.count for one in deploy_check.unrunnable("default")}
         self.assertEqual(
             found, {("default", "tests.task_samples.nosuch"): 3, ("other", "os.system"): 1}
         )
@@ -97,8 +97,8 @@ class CheckTests(TestCase):
         insert('{"args": [1], "kwargs": {"c": 2}}', task="tests.task_samples.add")
         insert('{"args": ["too much"]}', task="tests.task_samples.tell")
         insert("{broken", task="tests.task_samples.add")
-        with mock.patch.object(readiness, "CHUNK", 2):
-            found = list(readiness.unrunnable("default"))
+        with mock.patch.object(deploy_check, "CHUNK", 2):
+            found = list(deploy_check.unrunnable("default"))
         self.assertEqual([one.count for one in found], [1, 1, 1, 1])
         reasons = " ".join(one.reason for one in found)
         for word in ("missing a required argument", "'c'", "too many", "JSON"):
