@@ -10,7 +10,8 @@ from ...models import Job, State
 from .. import gates
 from . import hangs
 from .facts import Facts
-from .findings import Finding, Kind
+from .findings import Finding
+from .kinds import Kind
 
 
 def dead_blockers(facts: Facts) -> Iterator[Finding]:
