@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_nobroker import transitions
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, KeyControl, Minute, Schedule, WorkerProcess
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import schedule_changes
 from testproject.shop.models import Order
 from tests.gates.base import admit
 
@@ -100,7 +100,7 @@ class ScreenTests(BrowserTestCase):
         admit()
         Job.objects.filter(state="leased").update(lease_expires_at=Ahead(600))
         Schedule.objects.update(skipped=0, skipped_at=None)
-        periodic.resume_schedule("default", "tidy")
+        schedule_changes.resume_schedule("default", "tidy")
         Schedule.objects.update(next_at=Ahead(600))
         KeyControl.objects.update(paused_until=None, override=None)
         earlier = Job.objects.dead().exclude(task__endswith="publish_prices")

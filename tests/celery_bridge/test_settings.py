@@ -18,7 +18,7 @@ from django_nobroker.models import PeriodicSetting, Schedule, WorkerProcess
 from django_nobroker.reports.statistics import stats
 from django_nobroker.tasks.periodic import wanted
 from django_nobroker.testing import run_due
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import schedule_changes
 
 from . import project
 from .base import SETTINGS, BridgeMixin
@@ -174,7 +174,7 @@ class BeatTests(BridgeMixin, TestCase):
     def test_workers_whose_entries_differ_only_in_time_are_not_in_conflict(self):
         def declare(hour, **options):
             self.plan(hour, **options)
-            periodic.declare("default", wanted(), every=10)
+            schedule_changes.declare("default", wanted(), every=10)
             return PeriodicSetting.objects.get().conflict_since is not None
 
         self.assertEqual([declare(3), declare(5), declare(3)], [False] * 3)

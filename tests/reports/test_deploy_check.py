@@ -13,7 +13,7 @@ from django_nobroker import Batch, Job, Limit, Queue, schedule, tasks
 from django_nobroker.models import Schedule
 from django_nobroker.reports import deploy_check
 from django_nobroker.tasks import SUPPORTED
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import periodic, schedule_changes
 from tests.docs.pages import page
 from tests.support.rows import SELDOM, insert
 
@@ -108,7 +108,7 @@ class CheckTests(TestCase):
         for name in "abc":
             schedule(name, samples.add, args=[1], every=SELDOM)
         self.assertEqual(said()[1], 0)
-        periodic.pause_schedule("default", "a")
+        schedule_changes.pause_schedule("default", "a")
         Schedule.objects.exclude(pk="c").update(task="tests.task_samples.nosuch")
         Schedule.objects.filter(pk="c").update(payload_text=CALL)
         text, code = said()

@@ -7,7 +7,7 @@ from django.test import TestCase
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, Schedule
 from django_nobroker.reports.schedules import LATE_AFTER, schedules
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import periodic, schedule_changes
 
 ALIAS = "default"
 
@@ -15,8 +15,8 @@ ALIAS = "default"
 class ScheduleReportTests(TestCase):
     def setUp(self):
         columns = {"queue": "sync", "task": "", "payload_text": "1", "timezone": "UTC"}
-        periodic.add_schedule(ALIAS, "b", {**columns, "every": 300, "cron": ""})
-        periodic.add_schedule(ALIAS, "a", {**columns, "every": None, "cron": "0 7 * * *"})
+        schedule_changes.add_schedule(ALIAS, "b", {**columns, "every": 300, "cron": ""})
+        schedule_changes.add_schedule(ALIAS, "a", {**columns, "every": None, "cron": "0 7 * * *"})
 
     def test_schedules_are_read_in_name_order_by_one_query(self):
         with self.assertNumQueries(1):
@@ -36,5 +36,5 @@ class ScheduleReportTests(TestCase):
 
     def test_schedule_is_late_when_no_worker_takes_its_slot(self):
         Schedule.objects.update(next_at=Ahead(-LATE_AFTER - 1))
-        periodic.pause_schedule(ALIAS, "a")
+        schedule_changes.pause_schedule(ALIAS, "a")
         self.assertEqual([one.is_late for one in schedules(ALIAS)], [False, True])

@@ -15,7 +15,7 @@ from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.models import Format, Job, PeriodicSetting, Schedule
 from django_nobroker.tasks import SUPPORTED, find
 from django_nobroker.tasks.periodic import wanted
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import periodic, schedule_changes
 from tests.support.rows import SELDOM, alter
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
@@ -88,7 +88,7 @@ class DeployTests(Quiet, TestCase):
     def test_adopted_copy_runs_only_its_own_schedules(self):
         deploy(own=SYNC)
         deploy(production=SYNC)
-        periodic.add_schedule("default", "by hand", {"every": SELDOM, "payload_text": "1"})
+        schedule_changes.add_schedule("default", "by hand", {"every": SELDOM, "payload_text": "1"})
         Format.objects.create(key="env:production")
         with self.settings(NOBROKER={"ENVIRONMENT": "staging", "PERIODIC": {"own": SYNC}}):
             verb("adopt", "--yes")
@@ -99,7 +99,9 @@ class DeployTests(Quiet, TestCase):
     def test_schedule_from_the_admin_follows_its_task(self):
         stale = {"queue": "old", "priority": 5, "max_attempts": 21, "inherits": "queue"}
         call = {"task": TASK, "payload_text": '{"args": [], "kwargs": {}}'}
-        periodic.add_schedule("default", "a", {"every": SELDOM, "overlap": True, **call, **stale})
+        schedule_changes.add_schedule(
+            "default", "a", {"every": SELDOM, "overlap": True, **call, **stale}
+        )
         periodic.run_now("default", "a")
         next_slot(deploy())
         self.assertEqual(jobs("queue", "priority", "max_attempts"), [("default", 5, 2)] * 2)
@@ -158,7 +160,7 @@ class PropertyTests(HypothesisTestCase):
     def install(self, entries):
         PeriodicSetting.objects.update(held_until=Ahead(-1))
         with self.settings(NOBROKER={"PERIODIC": entries}):
-            self.assertTrue(periodic.declare("default", wanted("default"), every=10))
+            self.assertTrue(schedule_changes.declare("default", wanted("default"), every=10))
         rows = Schedule.objects.order_by("name").values()
         return [row | {"revision": None, "next_at": None} for row in rows]
 

@@ -18,7 +18,7 @@ from django_nobroker.reports.schedules import late_and_skipping
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import Wanted, check_periodic, place
 from django_nobroker.testing import run_due
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import periodic, schedule_changes
 from tests.support.rows import SELDOM
 from tests.support.work import Quiet, elsewhere
 
@@ -74,7 +74,7 @@ class ScheduleTests(Quiet, TestCase):
 
     def test_paused_schedule_stays_paused(self):
         schedule("a", **SYNC)
-        periodic.pause_schedule("default", "a")
+        schedule_changes.pause_schedule("default", "a")
         schedule("a", queue="sync", every=60)
         self.assertIsNone(Schedule.objects.get().next_at)
 
@@ -117,7 +117,7 @@ class ScheduleTests(Quiet, TestCase):
 
     def test_applying_the_settings_keeps_it(self):
         schedule("a", **SYNC)
-        periodic.declare("default", Wanted({}), every=10)
+        schedule_changes.declare("default", Wanted({}), every=10)
         self.assertTrue(Schedule.objects.exists())
 
     def test_name_from_the_settings_is_refused(self):

@@ -8,7 +8,7 @@ from django_nobroker import Job, schedule, task
 from django_nobroker.models import Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import Wanted, columns_of
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import periodic, schedule_changes
 from tests.support.commands import nobroker
 from tests.support.rows import SELDOM
 from tests.support.work import Quiet
@@ -47,7 +47,7 @@ class ScheduleSubjectTests(Quiet, TestCase):
             for name in ("pull", "pull 2"):
                 nobroker("schedules", "--run", name)
             wanted = Wanted({name: columns_of(entry, name) for name in entries})
-            periodic.declare("default", wanted, every=10)
+            schedule_changes.declare("default", wanted, every=10)
         waiting = Schedule.objects.exclude(last_job=None).order_by("name")
         self.assertEqual(
             [one.last_job for one in waiting], [job.pk for job in Job.objects.order_by("pk")]

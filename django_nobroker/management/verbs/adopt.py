@@ -49,7 +49,7 @@ class Command(Verb):
             f"{'Keep' if options['keep'] else 'Cancel'} {counted(total)} and reassign the database "
             f"{alias!r} from {' and '.join(before) or 'no environment'} to {owner}?"
         )
-        transitions.periodic.adopt(alias, wanted(alias))
+        transitions.schedule_changes.adopt(alias, wanted(alias))
         cancelled, text = 0, f"The database {alias!r} belongs to {owner}."
         if not options["keep"]:
             cancelled = self.change(jobs, cancel, total, "cancelled", "job")
@@ -60,7 +60,9 @@ class Command(Verb):
 
     def _stop_schedules(self, alias: str) -> None:
         """Skip overdue slots, and pause the schedules that this environment did not define."""
-        transitions.periodic.skip_missed(alias)
+        transitions.schedule_changes.skip_missed(alias)
         for schedule in Schedule.objects.using(alias).filter(from_settings=False):
-            if transitions.periodic.pause_schedule(alias, schedule.name, by="nobroker adopt"):
+            if transitions.schedule_changes.pause_schedule(
+                alias, schedule.name, by="nobroker adopt"
+            ):
                 self.warn(f"Paused the periodic job {schedule.name!r}. Resume it in the admin.")

@@ -4,7 +4,7 @@ from django.test import override_settings
 from django.urls import reverse
 
 from django_nobroker.models import Schedule
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import schedule_changes
 
 LIST = reverse("admin:nobroker_schedule_changelist")
 ADD = reverse("admin:nobroker_schedule_add")
@@ -35,5 +35,5 @@ def filled(**given):
 def add(name="sync", *, from_settings=False, **given):
     columns = {"queue": "sync", "task": "", "payload_text": '{"token": "s3cret", "n": 1}', **given}
     columns = {"every": 300, "cron": "", "timezone": "UTC", **columns}
-    periodic.add_schedule(ALIAS, name, {**columns, "from_settings": from_settings})
+    schedule_changes.add_schedule(ALIAS, name, {**columns, "from_settings": from_settings})
     return Schedule.objects.get(pk=name)

@@ -14,7 +14,7 @@ from django_nobroker.models import Job, PeriodicSetting, Schedule
 from django_nobroker.signals import job_enqueued
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import wanted
-from django_nobroker.transitions import periodic
+from django_nobroker.transitions import periodic, schedule_changes
 from django_nobroker.worker.maintenance import schedules
 from django_nobroker.worker.maintenance.schedules import DeclareSchedules
 from tests.support.rows import SELDOM
@@ -120,7 +120,7 @@ class ScheduleTests(Quiet, TestCase):
         self.assertEqual(Queue("sync").stats().ready, 1)
 
     def test_refused_schedule_is_retried_after_a_change(self):
-        periodic.add_schedule("default", "sync", {"every": SELDOM, "payload_text": "1"})
+        schedule_changes.add_schedule("default", "sync", {"every": SELDOM, "payload_text": "1"})
         Schedule.objects.update(every=None, cron="0 7 * * *", timezone="No/Where")
         bench = Bench()
         logging.getLogger("django_nobroker").setLevel(logging.ERROR)
@@ -131,7 +131,7 @@ class ScheduleTests(Quiet, TestCase):
                 bench.make_due()
                 bench.maintenance.tick()
         self.assertEqual(len(logs.output), 1)
-        periodic.change_schedule(Schedule.objects.get(), {"timezone": "UTC"})
+        schedule_changes.change_schedule(Schedule.objects.get(), {"timezone": "UTC"})
         self.make_due("sync")
         bench.make_due()
         bench.maintenance.tick()
