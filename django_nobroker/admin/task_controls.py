@@ -19,7 +19,7 @@ from ..models import UNFINISHED, Job, KeyControl, TaskTotal
 from ..reports import formatting, task_controls
 from ..reports.access import may
 from ..tasks.databases import job_databases
-from ..transitions.gates.holding import task_gate
+from ..transitions.gates.intercepting import task_gate
 from ..transitions.gates.task_controls import known_gates
 from . import control_forms, databases, staleness
 from .activity import journal

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 from django_nobroker import Job, Limit, Rate, Unique, task, transitions
 from django_nobroker.consuming.leasing import shared_gatekeeper
 from django_nobroker.models import Attempt, KeyControl, Ticket
-from django_nobroker.transitions.gates import holding
+from django_nobroker.transitions.gates import intercepting
 from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
 
@@ -132,7 +132,7 @@ class HeldWithGatesTests(Quiet, GatesMixin, TestCase):
         self.check_each(["retrying", "requeued"])
 
     @tag("exhaustive")
-    @mock.patch.object(holding, "CHUNK", 2)
+    @mock.patch.object(intercepting, "CHUNK", 2)
     def test_more_jobs_than_one_claim_holds(self):
         self.check_each(["new", "retrying"])
 

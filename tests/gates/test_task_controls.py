@@ -13,7 +13,7 @@ from django_nobroker.consuming.leasing import read_controls
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.reports.task_controls import held_tasks, hold_of
 from django_nobroker.testing import run_due
-from django_nobroker.transitions.gates import holding
+from django_nobroker.transitions.gates import intercepting
 from django_nobroker.transitions.gates.controls import forget_keys
 from tests.support.preparing import also_prepared
 from tests.support.work import Quiet
@@ -96,7 +96,7 @@ class PauseTests(TaskCase):
             self.queue.lease(2)
         self.assertEqual(Job.objects.due().filter(attempts=0).count(), 2)
 
-    @mock.patch.object(holding, "CHUNK", 2)
+    @mock.patch.object(intercepting, "CHUNK", 2)
     def test_job_behind_many_held_ones_is_reached(self):
         pause()
         for claim in (self.assert_runs, lambda names: self.leased(names, 1)):
@@ -108,7 +108,7 @@ class PauseTests(TaskCase):
         pause()
         self.charges("a")
         mail.enqueue("M")
-        with mock.patch.object(holding, "announce") as held:
+        with mock.patch.object(intercepting, "announce") as held:
             held.side_effect = lambda *args: held.call_count < 5 and self.charges("b")
             self.leased("M")
         self.assertEqual(held.call_count, 1)

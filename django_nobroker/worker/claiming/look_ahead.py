@@ -1,7 +1,7 @@
 """Finds the jobs of other tasks behind the backlog of a paused or throttled task.
 
-Only a claim that has held jobs comes here. It searches a bounded part of its lane, so the backlog
-starves neither the other tasks of that lane nor later lanes.
+Only a claim that has intercepted jobs comes here. It searches a bounded part of its lane, so the
+backlog starves neither the other tasks of that lane nor later lanes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from django.db import connections
 from ... import sql
 from ...models import Job
 from ...sql import Lane
-from ...transitions.gates.holding import ClaimResult
+from ...transitions.gates.intercepting import ClaimResult
 from ..context import Context
 
 # A poll searches a lane in up to 10 windows of 5,000 jobs.
@@ -23,15 +23,15 @@ WINDOW = 5000
 WINDOWS = 10
 
 
-class HasHeldJobs(Exception):
-    """A claim has held jobs of a paused or throttled task, and their lane needs another poll.
+class HasInterceptedJobs(Exception):
+    """A claim has intercepted jobs, and their lane needs another poll.
 
-    The round of that poll may admit a throttled job, or one that waited for a held job's keys.
+    The round of that poll may admit a throttled job, or one that waited for their keys.
     """
 
 
 class LookAhead:
-    """Continues claims that have held jobs, with the functions that build and send a claim."""
+    """Continues a claim that has intercepted jobs, by building and sending further claims."""
 
     def __init__(
         self,
@@ -42,12 +42,12 @@ class LookAhead:
         self._context = context
         self._claim_for = claim_for
         self._send = send
-        # Whether this poll has left slots free in a lane where it has held jobs.
+        # Whether this poll has left slots free in a lane where it has intercepted jobs.
         self.is_unfinished = False
-        # The lanes that have ended a poll with HasHeldJobs since one last ran to its end.
+        # The lanes that have ended a poll with HasInterceptedJobs since one last ran to its end.
         self._polled_again: set[Lane] = set()
         self._has_ended_early = False
-        # Up to where the backlog in a lane was found to have only jobs that will be held.
+        # Up to where the backlog in a lane was found to have only jobs that will be intercepted.
         self._searched: dict[Lane, sql.Watermark] = {}
         self._searched_for: set[str] = set()
 
@@ -63,7 +63,7 @@ class LookAhead:
         self._searched.pop(lane, None)
 
     def fill(self, lane: Lane, count: int, result: ClaimResult) -> list[Job]:
-        """Fill the rest of a claim that has held jobs, or keep its slots from later lanes."""
+        """Fill the rest of such a claim, or keep its free slots from later lanes."""
         jobs = result.jobs
         is_searched = True
         if not lane.isolated:
@@ -71,7 +71,7 @@ class LookAhead:
         if len(jobs) == count:
             return jobs
         self.is_unfinished = True
-        # Only once, or a steady stream of held jobs would starve the later lanes.
+        # Only once, or a steady stream of intercepted jobs would starve the later lanes.
         if not is_searched or lane not in self._polled_again:
             self.poll_again(lane)
         return jobs
@@ -81,23 +81,25 @@ class LookAhead:
         self.is_unfinished = True
         self._has_ended_early = True
         self._polled_again.add(lane)
-        raise HasHeldJobs
+        raise HasInterceptedJobs
 
     def _search(self, lane: Lane, count: int, result: ClaimResult) -> tuple[list[Job], bool]:
-        """Lease from behind the jobs that are yet to be held: reading is faster than holding.
+        """Lease from behind the jobs that are yet to be intercepted: skipping them is faster.
 
         Return all jobs of the claim, and whether the search has reached the end of the lane.
         """
-        jobs, held = result
+        jobs, intercepted = result
         for _ in range(WINDOWS):
             claim = self._claim_for(lane, count - len(jobs))
             if claim is None or not claim.count:
                 break
             since, until = self._next_window(lane)
-            found = self._send(replace(claim, since=since, until=until, without=sorted(held)))
+            found = self._send(
+                replace(claim, since=since, until=until, without=sorted(intercepted))
+            )
             jobs = jobs + found.jobs
-            held |= found.held
-            if found.held or len(jobs) == count:
+            intercepted |= found.intercepted
+            if found.intercepted or len(jobs) == count:
                 continue
             if until is None:
                 return jobs, True

@@ -7,7 +7,7 @@ from unittest import mock
 from django.test import TestCase, tag
 
 from django_nobroker import Job, task, transitions
-from django_nobroker.transitions.gates import holding
+from django_nobroker.transitions.gates import intercepting
 from django_nobroker.worker.claiming import look_ahead
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
@@ -111,7 +111,7 @@ class UrgencyTests(HeldCase):
 
 
 @tag("exhaustive", "locks", "writes")
-@mock.patch.object(holding, "CHUNK", 2)
+@mock.patch.object(intercepting, "CHUNK", 2)
 @mock.patch.multiple(look_ahead, WINDOW=5, WINDOWS=3)
 class BacklogTests(HeldCase):
     def test_job_behind_a_backlog_starts_before_that_is_held(self):

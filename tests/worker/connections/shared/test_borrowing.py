@@ -211,7 +211,7 @@ class CrowdTests(SyncJobsTestCase):
             eventually(lambda: newcomers._in_line.total() == 2)
             late = self.queue.enqueue("note", max_attempts=1)
             claimed_jobs = self.up.worker._latest_run.context.claimed_jobs
-            eventually(lambda: Phase.HELD_BACK in {one.phase for one in claimed_jobs.all()})
+            eventually(lambda: Phase.AWAITING_START in {one.phase for one in claimed_jobs.all()})
             yield jobs, late
 
     def note(self, job):

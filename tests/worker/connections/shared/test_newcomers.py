@@ -19,14 +19,14 @@ class NewcomersTests(SimpleTestCase):
 
     def test_only_jobs_of_a_task_with_too_many_in_line_are_held_back(self):
         self.join_line(2)
-        self.assertIsNone(self.newcomers.hold_back("report"))
+        self.assertIsNone(self.newcomers.start_event("report"))
         self.join_line(1)
-        self.assertIsNotNone(self.newcomers.hold_back("report"))
-        self.assertIsNone(self.newcomers.hold_back("mail"))
+        self.assertIsNotNone(self.newcomers.start_event("report"))
+        self.assertIsNone(self.newcomers.start_event("mail"))
 
     def test_one_starts_for_each_that_leaves_a_short_line_and_all_after_the_last(self):
         self.join_line(4)
-        turns = [self.newcomers.hold_back("report") for _ in range(5)]
+        turns = [self.newcomers.start_event("report") for _ in range(5)]
         for expected in (0, 1, 2, 5):
             self.line.pop().close()
             self.assertEqual([turn for turn in turns if turn.is_set()], turns[:expected])
@@ -34,6 +34,6 @@ class NewcomersTests(SimpleTestCase):
     def test_new_job_does_not_pass_those_that_are_held_back(self):
         self.join_line(3)
         for _ in range(2):
-            self.newcomers.hold_back("report")
+            self.newcomers.start_event("report")
         self.line.pop().close()
-        self.assertIsNotNone(self.newcomers.hold_back("report"))
+        self.assertIsNotNone(self.newcomers.start_event("report"))

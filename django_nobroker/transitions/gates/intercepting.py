@@ -1,8 +1,8 @@
-"""Holds back the jobs of paused and throttled tasks when a claim reaches them.
+"""Blocks the jobs of paused and throttled tasks when a claim reaches them.
 
-Each such job gets a ticket for its task's key. From then on it is an ordinary job with a Limit. The
-claim that found it is rolled back, so the job loses no attempt and doesn't count as started. Held
-jobs wait in the order of their queue: by priority, and then by the time at which they were due.
+Such a job is *intercepted*: it gets a ticket for its task's key, and from then on is an ordinary
+job with a Limit. The claim that found it is rolled back, so the job loses no attempt and doesn't
+count as started. These jobs wait in the order of their queue: by priority, then by due time.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from ...models import (
 from ...models.tickets import gate_of_task, task_of_gate
 from ..notifications import GATES, announce
 from .inbox import load_slots
-from .issuing import HeldJob, task_tickets
+from .issuing import InterceptedJob, task_tickets
 from .keys import gate_name
 
 # No index has the task, so one claim looks at only this many jobs from the head of its lane.
@@ -41,8 +41,8 @@ class ClaimResult(NamedTuple):
     """The result of a claim while tasks are paused or throttled."""
 
     jobs: list[Job]
-    # The tasks whose jobs it has held. If any, the lane may have more due jobs than it returned.
-    held: frozenset[str] = frozenset()
+    # The tasks whose jobs it has intercepted. If there are any, the lane may have more due jobs.
+    intercepted: frozenset[str] = frozenset()
 
 
 def task_gate(task: str) -> str:
@@ -63,7 +63,7 @@ def current_name(path: str) -> str:
 
 
 def lacks_ticket(job: Job, gates: Iterable[str]) -> bool:
-    """Return whether a job must be held at one of these gates. Its slots must be loaded."""
+    """Return whether one of these gates must intercept a job. Its slots must be loaded."""
     return bool({*gates_of(job.task, gates)} - {one.gate for one in job.slot_tickets or ()})
 
 
@@ -79,29 +79,29 @@ class TaskFilter:
     def lease(
         self, claim: sql.ClaimQuery, lease: Callable[[sql.ClaimQuery], list[Job]]
     ) -> ClaimResult:
-        """Call `lease(claim)`, and hold the jobs that it must not take."""
-        held: frozenset[str] = frozenset()
+        """Call `lease(claim)`, and intercept the jobs that it must not take."""
+        intercepted: frozenset[str] = frozenset()
         while claim.count:
             with self._dialect.read_committed(self._connection):
                 jobs = lease(claim)
-                caught = self._jobs_to_hold(jobs)
+                caught = self._jobs_to_intercept(jobs)
                 if not caught:
-                    return ClaimResult(jobs, held)
+                    return ClaimResult(jobs, intercepted)
                 transaction.set_rollback(True, using=self._alias)
-            self._hold(claim, caught)
-            held |= {job.task for job in caught}
-            # Ask only for the other jobs, or a steady stream of held ones would undo every claim.
+            self._intercept(claim, caught)
+            intercepted |= {job.task for job in caught}
+            # Ask for fewer jobs, or a steady stream of this task's jobs would undo every claim.
             claim = replace(claim, count=len(jobs) - len(caught), seen=None)
-        return ClaimResult([], held)
+        return ClaimResult([], intercepted)
 
-    def _jobs_to_hold(self, jobs: list[Job]) -> list[Job]:
+    def _jobs_to_intercept(self, jobs: list[Job]) -> list[Job]:
         task_names = {job.task for job in jobs}
-        held_tasks = {name for name in task_names if gates_of(name, self._gates)}
-        jobs = [job for job in jobs if job.task in held_tasks]
+        controlled = {name for name in task_names if gates_of(name, self._gates)}
+        jobs = [job for job in jobs if job.task in controlled]
         load_slots(self._alias, jobs)
         return [job for job in jobs if lacks_ticket(job, self._gates)]
 
-    def _hold(self, claim: sql.ClaimQuery, caught: list[Job]) -> None:
+    def _intercept(self, claim: sql.ClaimQuery, caught: list[Job]) -> None:
         """Issue tickets to these jobs, to those behind them, and to those that are running."""
         jobs = Job.objects.using(self._alias)
         found = {job.id: job.task for job in caught}
@@ -145,19 +145,19 @@ class TaskFilter:
         ids = self._without_ticket(gate, locked) if locked else []
         if not ids:
             return 0
-        rows = map(HeldJob._make, dialect.read_jobs(connection, HeldJob._fields, ids))
-        held = [row for row in rows if row.state in UNFINISHED]
-        if not held:
+        rows = map(InterceptedJob._make, dialect.read_jobs(connection, InterceptedJob._fields, ids))
+        unfinished = [row for row in rows if row.state in UNFINISHED]
+        if not unfinished:
             return 0
-        self._block(held)
-        sql.insert_tickets(connection, task_tickets(gate, held))
-        announce(connection, {row.queue + GATES for row in held})
-        return len(held)
+        self._block(unfinished)
+        sql.insert_tickets(connection, task_tickets(gate, unfinished))
+        announce(connection, {row.queue + GATES for row in unfinished})
+        return len(unfinished)
 
-    def _block(self, held: list[HeldJob]) -> None:
-        """Mark these jobs as gated, and put those that a claim could reach out of its reach."""
+    def _block(self, unfinished: list[InterceptedJob]) -> None:
+        """Mark these jobs as gated, and block those that are ready and not blocked yet."""
         running, claimable, admitted = [], [], []
-        for job in held:
+        for job in unfinished:
             if job.state == State.LEASED:
                 running.append(job.id)
             elif job.available_at < BLOCKED_TIME:
