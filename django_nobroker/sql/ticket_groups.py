@@ -1,4 +1,4 @@
-"""Reads due tickets by group, so that a round can share its size between them.
+"""Reads due tickets by group, so that each group gets a share of a round.
 
 A group is the tickets with the same rank, kind and queue. No statement here reads more rows if a
 group grows, and a site with many queues needs hardly more statements.

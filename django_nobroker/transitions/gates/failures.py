@@ -13,8 +13,8 @@ from ...sql.refusals import reason
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds without rounds after one has failed: doubled each time, and at least FAILURE_REST times as
-# long as it took, because the same thread claims jobs.
+# Seconds to wait after a failed round. The wait doubles with each failure. It is also at least
+# FAILURE_REST times the round's duration, because the thread claims no jobs during a round.
 FIRST_REST, DOUBLINGS = 0.1, 6
 FAILURE_REST, LONGEST_REST = 5, 30.0
 
@@ -33,11 +33,11 @@ class Failures:
         """Record and log a round that has failed after `seconds`."""
         dialect = sql.dialect(connections[self._alias])
         if isinstance(error, Error) and dialect.has_single_writer and dialect.is_conflict(error):
-            # No claim would succeed either.
+            # SQLite is locked. Claims would fail too, so backing off gains nothing.
             return
         self.count += 1
         rest = FIRST_REST * 2 ** min(self.count - 1, DOUBLINGS)
-        # A single broken connection or deadlock is no fault of the round.
+        # A first broken connection or deadlock is probably temporary, so it isn't logged.
         if self.count > 1 or not isinstance(error, InterfaceError | OperationalError):
             rest = max(rest, min(FAILURE_REST * seconds, LONGEST_REST))
             message, why = "Blocked jobs could not be admitted: %s. Retrying.", reason(error)

@@ -14,8 +14,8 @@ from ...models import Job, State, WorkerProcess
 from ...values.queue_filter import QueueFilter
 from .urgency import Head, first_jobs
 
-# Whether a worker will claim a queue's first job, given whether that is a task, and which queues
-# have due jobs.
+# Returns whether a worker will claim a queue's first job. Its arguments are the queue, whether
+# that job is a task, and the queues that have due jobs.
 WillClaim = Callable[[str, bool, Collection[str]], bool]
 
 
@@ -31,9 +31,9 @@ class Forecast:
         *,
         has_room: bool,
     ) -> None:
-        """`workers` are those of this process, by what they serve. Some of them are `free`.
+        """`workers` has this process's workers by their queues, and `free` those with a free slot.
 
-        `has_room`: they claim a job right after the round.
+        `has_room` is true if the caller will claim a job right after the round.
         """
         self._alias = alias
         self._connection = connections[alias]
@@ -54,16 +54,17 @@ class Forecast:
         return self._is_running(queue) or self._will_claim(queue)
 
     def would_start(self, queue: str, holder: str) -> bool:
-        """Return whether a waiter in `queue` would start soon with a key that `holder` gives up."""
+        """Return whether a waiter in `queue` would start soon with a key from queue `holder`."""
         if any(served.serves(queue) for served in self._free):
             return True
         # In a queue without due jobs, the waiter is next.
         return queue not in self._due and self._claims_soon(queue, holder)
 
     def _claims_soon(self, queue: str, holder: str) -> bool:
-        """Return whether a busy worker will claim from `queue` before `holder` moves on.
+        """Return whether a worker will poll `queue` no later than the queue `holder`.
 
-        Any other may be in a job that takes hours, during which the key would be idle.
+        That is so if this process is about to claim from it, or all workers of `holder` serve it.
+        Any other worker may be busy for hours, and the key would be idle meanwhile.
         """
         if self._has_room and any(served.serves(queue) for served in self._workers):
             return True
@@ -76,11 +77,14 @@ class Forecast:
             return True
         if any(served.serves(queue) for served in self._workers):
             return self._will_claim(queue)
-        # Trust another process's worker. If it passes over the queue, it sets that aside itself.
+        # Assume that another process's worker will. If not, that process sets the queue aside.
         return self.is_served(queue)
 
     def _is_running(self, queue: str) -> bool:
-        """Return whether a job like the first one runs: tasks and payloads may differ in worker."""
+        """Return whether the queue has a running job of the same sort as its first: task or not.
+
+        A worker may be able to run only one of the two sorts.
+        """
         return (queue, queue in self._with_tasks) in self._running
 
     def _will_claim(self, queue: str) -> bool:

@@ -14,7 +14,7 @@ from .urgency import PAUSED
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds between two searches for idle keys, and at least this many times the last one's duration.
+# Seconds between two searches. The wait is also at least SEARCH_REST times the last one's duration.
 SEARCH_INTERVAL, SEARCH_REST = 0.5, 20
 
 
@@ -28,10 +28,10 @@ class IdleKeyWatch:
         # that have found no job.
         self._workers: dict[QueueFilter, WillClaim] = {}
         self._free: set[QueueFilter] = set()
-        # What the next round has to act on, and what the last one did.
+        # The search result for the next round, and the last result that a round has applied.
         self.found = self._applied = Idleness()
-        # When to search next in a poll without and with room for a job. The searches during a long
-        # job must not put off the one before the next claim.
+        # When the next search is due in a poll that can't claim a job, and in one that can. They
+        # are separate so that the searches during a long job don't delay the one before a claim.
         self._while_busy_at = self._before_claim_at = -math.inf
         self._had_room = False
         self._warned_of: set[str] = set()
@@ -56,7 +56,7 @@ class IdleKeyWatch:
 
     def step(self, *, has_room: bool) -> None:
         """Search, unless the last search is too recent. `has_room`: a claim follows at once."""
-        # If the last result has missed the claim that it was meant for, its key would be idle.
+        # The pending result assumed that a claim would follow, and the worker is busy by now.
         is_outdated = self.found and self._had_room and not has_room
         if is_outdated:
             self._before_claim_at = -math.inf
@@ -65,7 +65,7 @@ class IdleKeyWatch:
             self.search(has_room=has_room)
 
     def search(self, *, has_room: bool) -> bool:
-        """Search for keys whose holders go unclaimed; return whether there is news."""
+        """Search for keys whose holders go unclaimed; return whether a round should act."""
         began, workers, free = monotonic(), self._workers.copy(), self._free.copy()
         self._workers.clear()
         self._free.clear()
@@ -81,12 +81,12 @@ class IdleKeyWatch:
         for queue in sorted(search.unserved - self._warned_of):
             self._warned_of.add(queue)
             warn_of_unserved(queue)
-        # If the last round has changed nothing, no waiter can use the keys.
+        # If a round has already applied the same result, another would change nothing either.
         return bool(self.found) and self.found != self._applied
 
 
 def warn_of_unserved(queue: str) -> None:
-    """Log that a queue has no worker: the health check sees only its due jobs."""
+    """Log that a queue has no worker. The health check misses that once its jobs are blocked."""
     logger.warning(
         "No worker serves queue %s, so its jobs give their slots to other queues. Start a "
         "worker for it.",

@@ -1,6 +1,6 @@
-"""How the GATES of a queue meet the options and arguments of new jobs.
+"""Combines the GATES of a queue with the options and arguments of new jobs.
 
-A job loses a gate of its queue only if the key doesn't fit it, or if the project has said so.
+A job loses a gate of its queue only if the key doesn't fit it, or if the project opts out.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from .keys import Keys
 
 
 def runs(gates: Gates | None, new: sql.NewJobs, texts: list[str]) -> list[list[str]]:
-    """Split calls into runs to which the same gates of their queue apply."""
+    """Split payloads into consecutive groups to which the same gates of their queue apply."""
     options = conf.current().options(new.columns["queue"])
     if len(texts) < 2 or options.gates is None:
         return [texts]
     keys = Keys(new.columns)
-    # A payload that a key doesn't fit is refused.
+    # Only a task can skip a key that doesn't fit. For any other job, that is an error.
     optional = [key for key in options.gates.keys if key_fields(key) and keys.task]
     own = gates if options.own_gates == "add" else None
 
@@ -56,12 +56,13 @@ def check(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> None:
         for text in texts:
             if dropped := _others(own, new, keys, text):
                 raise QueueError(unclear_gates(min(dropped), task or "The job", queue))
-    # A key without arguments also fits the tasks of libraries, whose calls nobody can change.
+    # Don't refuse for a key without arguments: it also applies to the tasks of libraries, whose
+    # calls the project can't change.
     key = options.gates.ordered or None
     if not task or own.ordered is not None or not key_fields(key):
         return
     conflict = _conflict_with_order(own, new)
-    # In production, a refusal would fail the stored job that enqueues, again and again.
+    # Don't refuse inside a job in production: that job would fail at every attempt.
     may_refuse = log.running_claim() is None or _is_development()
     if conflict and may_refuse and any(_name(keys, key, text) for text in texts):
         raise QueueError(

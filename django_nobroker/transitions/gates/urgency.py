@@ -37,7 +37,7 @@ class Head(NamedTuple):
 
 @dataclass
 class Aside:
-    """What is set aside, as a round sees it."""
+    """The queues that are set aside or paused, and the jobs that are withheld, in one round."""
 
     # The tier of each queue, unless it is NORMAL.
     queues: dict[str, int] = field(default_factory=dict)
@@ -49,7 +49,7 @@ class Aside:
     withholdings: list[str] = field(default_factory=list)
 
     def of_waiter(self, job: Entry | sql.Waiting) -> Urgency:
-        """Return the urgency of a job in line. The next job of a queue is never BEHIND."""
+        """Return the urgency of a job in line. The first job of a queue is never BEHIND."""
         tier = self.queues.get(job.queue, NORMAL)
         if tier == BEHIND:
             own = Head(False, job.rank, job.place_in_queue or BLOCKED_TIME, job.id)
@@ -63,7 +63,7 @@ class Aside:
         return Urgency(NORMAL if tier == BEHIND else tier, job.rank)
 
     def of_holder(self, job: Entry) -> Urgency:
-        """Like `of_admitted`, but BEHIND also applies if the job was told to give way."""
+        """Like `of_admitted`, but a job in `unclaimed` is ranked like a waiter."""
         return self.of_waiter(job) if job.id in self.unclaimed else self.of_admitted(job)
 
 

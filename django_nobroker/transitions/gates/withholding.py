@@ -36,7 +36,7 @@ class Withholding:
 
     def __init__(self, alias: str, on_progress: Callable[[int], None] | None = None) -> None:
         self.alias = alias
-        # Seconds for which they stay withheld after that.
+        # Seconds for which the jobs stay withheld after the block.
         self.linger = 0.0
         self._on_progress = on_progress
         self._ids: list[int] = []
@@ -80,7 +80,7 @@ class Withholding:
         self._renew()
 
     def on_progress(self, count: int) -> None:
-        """Report progress, and pass it on."""
+        """Extend the markers, pause for SQLite's other writers, and call the caller's callback."""
         self._renew()
         if self._ids and sql.dialect(connections[self.alias]).has_single_writer:
             time.sleep(PAUSE)
