@@ -1,4 +1,4 @@
-"""The one owner of sessions that belong to no thread, and the rule for using one again.
+"""Stores the sessions that belong to no thread, and decides whether one can be used again.
 
 An idle session serves a job only if it has the login that the job would use, and is alive.
 """
@@ -16,7 +16,8 @@ from weakref import WeakKeyDictionary
 from ... import sql
 from ...db.clock import monotonic
 
-# Seconds after which a session that nobody has used is pinged before its use, and is closed.
+# Seconds without use after which a session is pinged before its next use, and after which it is
+# closed.
 PING_AFTER = 1.0
 CLOSE_AFTER = 60.0
 

@@ -20,7 +20,7 @@ class WaitClock:
     Only that thread begins and ends a wait. Any thread may call the other methods.
     """
 
-    # False once the attempt is aborted, or has waited in vain.
+    # False once the attempt is aborted, or has given up waiting for a connection.
     may_wait = True
     # The start of the current wait, and the seconds that earlier ones took.
     _waiting_since = math.inf
@@ -41,7 +41,7 @@ class WaitClock:
 
     def time_ping(self, ping: Callable[[], bool]) -> bool:
         """Call `ping`, and count its duration as a wait only if the connection is dead."""
-        # The thread may have been waiting in line. That counts whatever the ping finds.
+        # End any wait in line first, so that it counts as a wait even if the ping succeeds.
         self.end_wait()
         try:
             self.begin_wait()
@@ -61,7 +61,7 @@ class WaitClock:
         self._waited = 0.0
 
     def merge(self, other: WaitClock) -> None:
-        """Take on the waits of another thread of the attempt. They may overlap, so don't add."""
+        """Include another thread's waits. They may overlap with ours, so keep the longer total."""
         self._waited = max(self._waited, other._waited)
         self.may_wait &= other.may_wait
 
@@ -103,7 +103,7 @@ class ThreadState:
         return []
 
     def open_aliases_of_job(self) -> list[str]:
-        """Return those, and the runner's if this thread makes a call for the runner's job."""
+        """Return `open_aliases`, plus the runner's if this thread makes a call for its job."""
         runner = self if self.scoped is None else self.scoped.runner_connections
         return self.open_aliases() + ([] if runner is self else runner.open_aliases())
 

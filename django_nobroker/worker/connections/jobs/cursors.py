@@ -44,8 +44,9 @@ def _is_open(cursor: Any) -> bool:
 class Iterators:
     """The cursors of one connection's unfinished loops over iterator().
 
-    A failed job's traceback keeps such a loop until some later job is running. Closing its cursor
-    at that time would abort the later job's transaction, so a late close() does nothing.
+    A failed job's traceback can keep such a loop alive, so that it is garbage collected during a
+    later job. Closing its cursor then would abort that job's transaction. So the worker closes it
+    when the job ends, and any later close() does nothing.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -68,7 +69,7 @@ class Iterators:
         return bool(self._closers)
 
     def close(self, *, may_go_on: bool = False) -> None:
-        """Close the cursors. If their loops may go on, close only those of ended transactions."""
+        """Close the cursors. With `may_go_on`, close only those that began in a transaction."""
         for close, was_in_transaction in self._closers.copy().items():
             if was_in_transaction or not may_go_on:
                 self._close_once(close)

@@ -1,5 +1,5 @@
 """The worker's own connections, which claim jobs, renew leases and save outcomes.
 
-`connection` runs their queries through outages. Several threads take turns on the `housekeeping`
-connection, and on SQLite all take turns with the `write_lock`.
+`connection` runs their queries, and reconnects after an outage. Several threads share the
+`housekeeping` connection. On SQLite, each thread needs the `write_lock`.
 """

@@ -54,7 +54,7 @@ class HousekeepingConnection:
             self._lock.release()
 
     def _give_up_own(self) -> None:
-        """Close the calling thread's own connection, or share it if a new one may be refused."""
+        """Close this thread's connection. In a shortage, it may become the shared one instead."""
         own, common = connections[self._alias], self._connection
         if common in (None, own) or own.connection is None or not is_own_thread():
             return
@@ -68,7 +68,7 @@ class HousekeepingConnection:
     def _acquire(self, wait: float) -> bool:
         if self._lock.acquire(blocking=False):
             return True
-        # A thread that has had to open its own would otherwise wait before each statement.
+        # A thread with a spare connection uses that, or it would wait before each statement.
         has_own = connections[self._alias].connection is not None
         keeps_own = has_own and not shortage_of(self._alias).is_active
         return not keeps_own and self._lock.acquire(timeout=wait)

@@ -1,6 +1,6 @@
 """Makes the threads of a worker take turns on SQLite, where only one connection can write.
 
-Waiting for this lock is quicker than SQLite's own waiting by sleeps.
+Waiting for this lock is quicker than SQLite's busy handler, which sleeps and polls.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _write_alone() -> Iterator[None]:
 
 
 def release_write_lock(thread: int) -> None:
-    """Let others write, if this thread has the lock: it has ended its transaction, or it hangs."""
+    """Release the lock if this thread has it. Another thread may call this if that one hangs."""
     with suppress(KeyError):
         _writers.remove(thread)
         _write_lock.release()

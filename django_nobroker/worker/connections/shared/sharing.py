@@ -31,14 +31,14 @@ from .newcomers import Newcomers
 
 logger = logging.getLogger("django_nobroker")
 
-# Seconds for which a job waits, and another holds its place, before the log says why.
+# The log names a job that has held a place for this many seconds, if another has waited as long.
 EXPLAIN_AFTER = 1.0
-# Seconds for which the first thread that may exceed N waits for an ordinary place.
+# Seconds for which the line must stand still before threads with a higher limit may exceed N.
 EXCEED_AFTER = 0.5
 
 
 def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False) -> int:
-    """Return the number of taken places at which a thread must wait.
+    """Return the limit for a thread: it must wait if this many places are taken.
 
     The limit rises with each session that the thread holds, and is highest in a log handler. So the
     thread that holds the most always finds a place, which prevents a deadlock. With a size of 10
@@ -73,7 +73,7 @@ class Applicant(Protocol):
         """Return whether others may be waiting for the job, or it must end soon."""
 
     def max_wait(self) -> float:
-        """Return the seconds that it waits first in line before the limit is exceeded."""
+        """Return the seconds without progress in the line after which it gets an extra place."""
 
     def reason_to_keep(self) -> str | None:
         """Return why the job keeps its session while it waits for other things."""
@@ -144,8 +144,8 @@ class SessionPool:
     def add_extra_places_if_stuck(self) -> None:
         """Let applicants exceed N from now on, if the line hasn't moved for EXCEED_AFTER seconds.
 
-        A site that doesn't need them never gets them, because a pooler may have no sessions to
-        spare. Waiters call this, since the watcher may itself be waiting for a log handler.
+        Extra places aren't allowed from the start, because a pooler may have no sessions to spare.
+        Waiters call this, since the watcher may itself be waiting for a log handler.
         """
         with self._lock:
             if self._line and monotonic() - self._moved_at >= EXCEED_AFTER:
@@ -154,7 +154,7 @@ class SessionPool:
                     self._admit(applicant)
 
     def check(self) -> None:
-        """Close the sessions that aren't needed, and help a line that doesn't move."""
+        """Close unneeded sessions. If the line stands still, log why, and later add a place."""
         self._close_idle(0.0 if shortage_of(self.alias).is_active else CLOSE_AFTER, wait=0.0)
         now = monotonic()
         with self._lock:
