@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 from functools import partial
-from unittest import skipUnless
+from unittest import mock, skipUnless
 from zoneinfo import ZoneInfo
 
 from asgiref.sync import async_to_sync
@@ -19,6 +19,7 @@ from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import Wanted, check_periodic, place
 from django_nobroker.testing import run_due
 from django_nobroker.transitions import periodic, schedule_changes
+from tests.support.admin.users import schema
 from tests.support.rows import SELDOM
 from tests.support.work import Quiet, elsewhere
 
@@ -81,6 +82,25 @@ class ScheduleTests(Quiet, TestCase):
     def test_unschedule_tells_whether_it_existed(self):
         schedule("a", **SYNC)
         self.assertEqual([unschedule("a"), async_to_sync(aunschedule)("a")], [True, False])
+
+    @override_settings(TENANT_APPS=["shop"])
+    def test_tenant_cannot_change_a_schedule_that_tenants_share(self):
+        schedule("report:1", **SYNC)
+        with schema("acme"):
+            for change in (partial(schedule, **SYNC | {"payload": 2}), unschedule):
+                with self.assertRaisesMessage(QueueError, "Put the schema's name, 'acme', into"):
+                    change("report:1")
+            schedule("report:acme:1", **SYNC)
+        self.assertEqual(len({each.payload_text for each in Schedule.objects.all()}), 1)
+        self.assertEqual(Schedule.objects.count(), 2)
+
+    @schema("acme")
+    def test_tenant_may_use_any_name_with_its_own_table_or_in_production(self):
+        with override_settings(TENANT_APPS=["django_nobroker"]):
+            schedule("report:1", **SYNC)
+        production = mock.patch("django_nobroker.compat.is_test_run", return_value=False)
+        with override_settings(TENANT_APPS=["shop"]), production:
+            self.assertIs(unschedule("report:1"), True)
 
     def test_slot_of_a_deleted_schedule_is_not_taken_for_its_successor(self):
         schedule("a", **SYNC)

@@ -10,11 +10,10 @@ from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
-from django.conf import settings
-
-from ... import compat, conf, log, sql
+from ... import conf, log, sql
 from ...exceptions import NobrokerError, QueueError
 from ...gates import Gates, key_fields, unclear_gates
+from ...values.development import is_development
 from .keys import Keys
 
 
@@ -52,7 +51,7 @@ def check(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> None:
     if options.gates is None:
         return
     own, keys = gates or Gates(), Keys(new.columns)
-    if options.own_gates is None and (own.limits or own.rates) and _is_development():
+    if options.own_gates is None and (own.limits or own.rates) and is_development():
         for text in texts:
             if dropped := _others(own, new, keys, text):
                 raise QueueError(unclear_gates(min(dropped), task or "The job", queue))
@@ -63,7 +62,7 @@ def check(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> None:
         return
     conflict = _conflict_with_order(own, new)
     # Don't refuse inside a job in production: that job would fail at every attempt.
-    may_refuse = log.running_claim() is None or _is_development()
+    may_refuse = log.running_claim() is None or is_development()
     if conflict and may_refuse and any(_name(keys, key, text) for text in texts):
         raise QueueError(
             f"{task} was not enqueued: queue {queue} has ordered in its GATES, which cannot be "
@@ -97,10 +96,3 @@ def _name(keys: Keys, key: str | None, text: str) -> str | None:
         return keys.gate("limit", key, text)
     except NobrokerError:
         return None
-
-
-def _is_development() -> bool:
-    claimed = log.running_claim()
-    # A test helper, such as run_due(), also works without Django's test runner.
-    is_trial = claimed and getattr(claimed.job.checkpoints, "restarts_as_trial", False)
-    return bool(settings.DEBUG or is_trial or compat.is_test_run())
