@@ -16,6 +16,17 @@ from django.db.models.lookups import In
 from .membership import ROW_BY_ROW, hashed_in
 from .tickets import Ticket
 
+# Lists the queues that have keys, with one index lookup per queue.
+QUEUES = """WITH RECURSIVE named(queue) AS (
+  SELECT (SELECT queue FROM {table} WHERE job_id IS NOT NULL ORDER BY queue LIMIT 1)
+  UNION ALL
+  SELECT (SELECT ahead.queue FROM {table} AS ahead
+    WHERE ahead.job_id IS NOT NULL AND ahead.queue > named.queue ORDER BY ahead.queue LIMIT 1)
+  FROM named WHERE named.queue IS NOT NULL
+) SELECT queue FROM named WHERE queue IS NOT NULL"""
+# Databases without partial indexes plan this query the same way.
+DISTINCT = "SELECT queue FROM {table} GROUP BY queue"
+
 
 class PerRow(models.ExpressionWrapper):  # type: ignore[type-arg]
     """Conditions that only test the rows which others have found. It takes the arguments of `Q`.
@@ -55,6 +66,28 @@ class InArray(_InSubquery):
         column = self.process_lhs(compiler, connection)[0]
         query, params = self.process_rhs(compiler, connection)
         return f"{column} = ANY (ARRAY{query})", params
+
+
+class InQueueWithKeys(models.Lookup):
+    """Lets a condition on `job_id` use the index of keys, which begins with the queue.
+
+    The queues are read when the query is compiled, because MySQL would scan the table for a
+    subquery beside an OR.
+    """
+
+    lookup_name = "in_queue_with_keys"
+    prepare_rhs = False
+
+    def __init__(self) -> None:
+        super().__init__(models.F("queue"), True)
+
+    def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
+        statement = QUEUES if connection.features.supports_partial_indexes else DISTINCT
+        table = connection.ops.quote_name(self.lhs.target.model._meta.db_table)
+        with connection.cursor() as cursor:
+            cursor.execute(statement.format(table=table))
+            queues = [queue for (queue,) in cursor.fetchall()]
+        return compiler.compile(In(self.lhs, queues))
 
 
 class HasWaiter(models.Lookup):

@@ -4,7 +4,7 @@ from unittest import skipUnless
 
 from django.test import TestCase
 
-from django_nobroker import Job, schedule, task
+from django_nobroker import Job, schedule, task, unschedule
 from django_nobroker.models import Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.tasks.periodic import Wanted, columns_of
@@ -36,6 +36,15 @@ class ScheduleSubjectTests(Quiet, TestCase):
         self.assertEqual(list(Job.objects.about("nobroker.schedule:pull 2")), [other])
         self.assertEqual(Job.objects.about("account:7").cancel(), 1)
         self.assertEqual(Job.objects.about("nobroker.schedule:pull 2").cancel(), 1)
+
+    def test_jobs_are_found_after_their_schedule_has_moved_or_gone(self):
+        jobs = Job.objects.about("nobroker.schedule:pull")
+        self.assertFalse(jobs.exists())
+        job = run("pull", {"id": 7})
+        schedule("pull", pull, args=[{"id": 7}], every=SELDOM, queue="mail")
+        self.assertEqual(list(jobs), [job])
+        unschedule("pull")
+        self.assertEqual(jobs.cancel(), 1)
 
     def test_schedule_whose_arguments_do_not_fit_the_subject_runs(self):
         self.assertEqual(run("pull").subject, "nobroker.schedule:pull")
