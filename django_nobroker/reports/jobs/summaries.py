@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
+from copy import copy
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -55,8 +56,11 @@ class Summary(NamedTuple):
     error_details: tuple[str, ...] = ()
 
 
-def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
-    """Yield the jobs of a queryset with the attributes `summary`, `masked_names` and `now`."""
+def summarized(jobs: Any, *, with_secrets: bool = False, all_names: bool = False) -> Iterator[Any]:
+    """Yield the jobs of a queryset with the attributes `summary`, `masked_names` and `now`.
+
+    Beyond the budget, keys and subjects are masked as a whole, unless `all_names` is true.
+    """
     rows = jobs.defer("payload_text", "last_error", "result").annotate(
         now=Now(), awaited=awaited_name()
     )
@@ -73,6 +77,10 @@ def summarized(jobs: Any, *, with_secrets: bool = False) -> Iterator[Any]:
         for pk, text in fetched.values_list("pk", "payload_text"):
             large[pk].payload_text = text
         for job in chunk:
+            if all_names and _may_name_secret(job) and not job.holds("payload_text"):
+                # A copy, so that the chunk doesn't keep all these payloads in memory.
+                job = copy(job)
+                _fetch_payload(job)
             job.summary = _summary(job, with_secrets=with_secrets)
             # Afterwards: until the summary has imported the task, each argument may be a secret.
             job.masked_names = _masked_names(job)
