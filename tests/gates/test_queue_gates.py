@@ -95,6 +95,10 @@ class OrderTests(Quiet, TestCase):
         self.later(tasks.export).enqueue()
         self.assertEqual(Job.objects.count(), 2)
 
+    def test_job_without_another_gate_may_opt_out(self):
+        self.later().using(ordered=False, limit=False, rate=False).enqueue(1)
+        self.assertFalse(Job.objects.get().gated)
+
     def test_stored_job_does_not_fail_of_it_in_production(self):
         Queue("other").enqueue({"shop_id": 1})
         with in_production():

@@ -51,7 +51,8 @@ def check(gates: Gates | None, new: sql.NewJobs, texts: Sequence[str]) -> None:
     options = conf.current().options(queue)
     if options.gates is None:
         return
-    own, keys = gates or Gates(), Keys(new.columns)
+    # Gates that only turn options off are falsy.
+    own, keys = Gates() if gates is None else gates, Keys(new.columns)
     if options.own_gates is None and (own.limits or own.rates) and _is_development():
         for text in texts:
             if dropped := _others(own, new, keys, text):
