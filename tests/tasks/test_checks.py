@@ -37,7 +37,7 @@ from dataclasses import dataclass
 from uuid import UUID
 from django.db import transaction
 from {FRAMEWORK} import task
-from django_nobroker import Limit, Rate, policy
+from django_nobroker import Limit, Rate, Unique, policy
 
 @task
 @policy(rate=Rate(5, per=60, key="api:{{{{shop}}}}"))
@@ -167,6 +167,12 @@ class PolicyCheckTests(SimpleTestCase):
                 self.assertNotIn("checked.tasks.sample has", self.check(option))
         with self.settings(NOBROKER={"GATES": gates, "OWN_GATES": "add"}):
             self.assertEqual(self.check("limit=Limit(1)"), "")
+
+    def test_unique_task_in_an_ordered_queue_must_opt_out(self):
+        with self.settings(NOBROKER={"GATES": {"ordered": "order:{ledger}"}}):
+            self.assertRegex(self.check("unique=Unique()", "ledger"), "E071.*tasks.sample")
+            self.assertNotIn("E071", self.check("unique=Unique(), ordered=False", "ledger"))
+            self.assertNotIn("E071", self.check("unique=Unique()", "other"))
 
     def test_key_of_a_queue_that_fits_none_of_its_tasks_is_reported(self):
         backends = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"], "QUEUES": []}}
