@@ -54,7 +54,7 @@ class Forecast:
         return self._is_running(queue) or self._will_claim(queue)
 
     def would_start(self, queue: str, holder: str) -> bool:
-        """Return whether a waiter in `queue` would start soon with a key from queue `holder`."""
+        """Return whether a waiter in `queue` would start soon if queue `holder` gave it the key."""
         if any(served.serves(queue) for served in self._free):
             return True
         # In a queue without due jobs, the waiter is next.
@@ -81,9 +81,9 @@ class Forecast:
         return self.is_served(queue)
 
     def _is_running(self, queue: str) -> bool:
-        """Return whether the queue has a running job of the same sort as its first: task or not.
+        """Return whether the queue has a running job of the same type as its first waiting job.
 
-        A worker may be able to run only one of the two sorts.
+        The two types are tasks and payload jobs. A worker may be able to run only one of them.
         """
         return (queue, queue in self._with_tasks) in self._running
 

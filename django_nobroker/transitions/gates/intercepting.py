@@ -123,9 +123,10 @@ class TaskFilter:
                     self._dialect.change_locked(jobs.all(), missing, issue, skip_locked=True)
 
     def _blocked_behind(self, lane: sql.Lane, job: Job) -> JobQuerySet:
-        """Return the blocked jobs that became due after a job with limits or rates of its own.
+        """Return the blocked jobs in a lane, of any task, that became due after `job`.
 
-        They probably wait at the same keys, where claims would reach them only one by one.
+        `job` has limits or rates of its own, and these jobs probably wait at the same keys. They
+        are admitted one by one, so otherwise it would take a claim to intercept each of them.
         """
         first_slot = next(iter(job.slot_tickets or ()))
         due_at = first_slot.blocked_since(job.available_at) or job.available_at

@@ -78,7 +78,10 @@ def _conflict_with_order(gates: Gates, new: sql.NewJobs) -> str | None:
 
 
 def _others(gates: Gates, new: sql.NewJobs, keys: Keys, text: str) -> dict[str, list[Any]]:
-    """Return the queue's limits and rates that fit a job, if it has its own with other keys."""
+    """Return the queue's limits and rates that a job would lose by having its own.
+
+    Those whose key doesn't fit the job, or is also one of the job's own keys, are left out.
+    """
     queue = new.columns["queue"]
     defaults = conf.current().options(queue).gates
     others: dict[str, list[Any]] = {}

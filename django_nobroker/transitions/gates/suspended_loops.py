@@ -32,7 +32,10 @@ def count_start(alias: str, jobs: Iterable[Job]) -> None:
 
 
 def suspended(alias: str, gates: Iterable[str], fences: Mapping[int, int]) -> set[int]:
-    """Return those of these jobs, given with their fences, for which `count_start` has counted."""
+    """Return the jobs for which `count_start` has reserved a slot at one of these gates.
+
+    `fences` maps the id of each job to check to the fence of its lease.
+    """
     names = {lease_name(pk, fence): pk for pk, fence in fences.items()}
     held = Ticket.objects.using(alias).filter(gate__in=gates, state=Ticket.State.HOLDING, job=None)
     found = held.filter(held_for__in=names).values_list("held_for", flat=True)

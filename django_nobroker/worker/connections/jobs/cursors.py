@@ -69,7 +69,11 @@ class Iterators:
         return bool(self._closers)
 
     def close(self, *, may_go_on: bool = False) -> None:
-        """Close the cursors. With `may_go_on`, close only those that began in a transaction."""
+        """Close the cursors.
+
+        `may_go_on` means that the job may still be running, and may continue its loops. Then only
+        the cursors that were opened in a transaction are closed.
+        """
         for close, was_in_transaction in self._closers.copy().items():
             if was_in_transaction or not may_go_on:
                 self._close_once(close)

@@ -40,9 +40,13 @@ EXCEED_AFTER = 0.5
 def place_limit(size: int, *, other_sessions: int = 0, is_for_log: bool = False) -> int:
     """Return the limit for a thread: it must wait if this many places are taken.
 
-    The limit rises with each session that the thread holds, and is highest in a log handler. So the
-    thread that holds the most always finds a place, which prevents a deadlock. With a size of 10
-    and two databases, the limits are 10, 19 with another session, and 20 in a log handler.
+    The limit is `size` for a thread without a session, and at least twice that in a log handler. A
+    thread that holds sessions of other databases gets the limit of a log handler, minus one for
+    each database that it has no session for. So the thread that holds the most always finds a
+    place, which prevents a deadlock.
+
+    With a size of 10 and three databases, the limit is 10 without a session, 18 with one, 19 with
+    two, and 20 in a log handler.
     """
     databases = max(2, len(connections.settings))
     highest = size + max(size, databases)
