@@ -3,10 +3,11 @@
 import threading
 from unittest import skipIf
 
+from django.contrib.auth.models import Group
 from django.db import connection
 from django.test import TransactionTestCase, override_settings
 
-from django_nobroker import Job
+from django_nobroker import Job, JobTimeout
 from django_nobroker.models import Attempt
 from tests.support import DEADLINE
 from tests.support.work import Background, elsewhere, eventually, work, worker
@@ -85,6 +86,25 @@ class RunningTests(ManyCase, TransactionTestCase):
         work()
         self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 2)
         self.assertEqual(Attempt.objects.filter(message__contains="JobTimeout").count(), 2)
+
+    def test_time_limit_interrupts_a_sync_function(self):
+        def query(items):
+            try:
+                eventually(Group.objects.exists)
+            except JobTimeout:
+                interrupted.append(items)
+                raise
+
+        def generate(items):
+            yield items[0], query(items)
+
+        for behave, items in ((query, "a"), (query, "ab"), (generate, "ab")):
+            with self.subTest(behave.__name__, items=items):
+                interrupted = []
+                self.does(behave)
+                self.put(tasks.plain.using(timeout=0.5), items)
+                work(concurrency=2)
+                self.assertEqual(interrupted, [[*items]])
 
     def test_forced_stop_costs_no_job_an_attempt(self):
         self.put(tasks.sleeps, "ab")
