@@ -1,7 +1,7 @@
 """Shared calls on a worker's threads, while jobs are cancelled and the worker is stopped."""
 
 import threading
-from unittest import skipIf
+from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
 from django.db import connection
@@ -9,6 +9,7 @@ from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Job, JobTimeout
 from django_nobroker.models import Attempt
+from django_nobroker.worker.claiming.companions import Companions
 from tests.support import DEADLINE
 from tests.support.work import Background, elsewhere, eventually, work, worker
 
@@ -105,6 +106,21 @@ class RunningTests(ManyCase, TransactionTestCase):
                 self.put(tasks.plain.using(timeout=0.5), items)
                 work(concurrency=2)
                 self.assertEqual(interrupted, [[*items]])
+
+    def test_slow_search_for_companions_does_not_release_the_call(self):
+        def search(companions, *args):
+            jobs = companions._context.claimed_jobs
+            for claimed in jobs.new:
+                claimed.since -= 60
+            # As the watcher does meanwhile.
+            released.append(jobs.longest_wait() >= 60)
+            return real(companions, *args)
+
+        real, released = Companions._search, []
+        self.put(tasks.plain, "ab")
+        with mock.patch.object(Companions, "_search", search):
+            stats = work()
+        self.assertEqual(({*released}, calls, stats.leased), ({False}, [["a", "b"]], 2))
 
     def test_forced_stop_costs_no_job_an_attempt(self):
         self.put(tasks.sleeps, "ab")
