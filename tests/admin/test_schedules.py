@@ -3,6 +3,7 @@
 import re
 import unittest
 from datetime import UTC, datetime
+from functools import partial
 from unittest import mock
 
 from django.contrib.admin.models import LogEntry
@@ -17,6 +18,7 @@ from django_nobroker.tasks import SUPPORTED
 from django_nobroker.transitions import periodic
 from tests.support.admin.schedules import ADD, ALIAS, LIST, add, filled, page, with_handler
 from tests.support.admin.users import staff
+from tests.support.admin.walking import clicks
 
 
 class ListTests(TestCase):
@@ -191,6 +193,26 @@ class FormTests(TestCase):
                 response = self.client.post(ADD, filled(**given), follow=True)
                 self.assertRedirects(response, LIST)
                 self.assertContains(response, "An interval is counted in UTC", count=count)
+
+    def test_confirmation_from_before_an_edit_deletes_nothing(self):
+        # Django's own action asks the router, which the suite forbids.
+        self.enterContext(self.settings(DATABASE_ROUTERS=[]))
+        delete = reverse("admin:nobroker_schedule_delete", args=["a_5F40"])
+        ticked = {"action": "delete_selected", "_selected_action": ["a_40", "other"]}
+        add("other")
+        for ask in (partial(self.client.get, delete), partial(self.client.post, LIST, ticked)):
+            with self.subTest(ask.args[0]):
+                add("a_40")
+                [old] = clicks(ask())
+                Schedule.objects.filter(pk="a_40").update(every=60)
+                answer = self.client.post(old.url, old.data, follow=True)
+                self.assertContains(answer, "changed in the meantime")
+                self.assertNotContains(answer, "Perhaps it was deleted")
+                self.assertEqual(Schedule.objects.count(), 2)
+                [new] = clicks(ask())
+                self.client.post(new.url, new.data)
+                self.assertFalse(Schedule.objects.filter(pk="a_40").exists())
+        self.assertEqual(LogEntry.objects.count(), 3)
 
     def test_schedules_from_settings_are_read_only(self):
         add(from_settings=True)
