@@ -6,7 +6,7 @@ from django_nobroker import Queue, schedule
 from django_nobroker.models import QueueControl, Schedule
 from tests.task_samples import add
 
-from .stage import BrowserTestCase, root
+from .stage import PHONE, BrowserTestCase, root
 
 LINES_OF_ZONE = """cell => {
     const text = cell.firstChild, range = new Range();
@@ -51,6 +51,21 @@ class ClickTests(BrowserTestCase):
         self.see(page.get_by_text("Review changes")).to_be_visible()
         page.go_back()
         self.see(page.get_by_label("Payload as JSON")).to_have_value('"typed"')
+
+    def test_back_after_saving_a_payload_opens_the_form(self):
+        page = self.open("nobroker_job_payload", Queue().enqueue(1).pk, user=root())
+        page.get_by_label("Payload as JSON").fill("2")
+        page.get_by_role("button", name="Preview changes").click()
+        page.get_by_role("button", name="Save", exact=True).click()
+        self.see(page.get_by_text("Payload edited.").first).to_be_visible()
+        page.go_back()
+        self.see(page.get_by_label("Payload as JSON")).to_have_value("2")
+
+    def test_phone_shows_a_payload_of_twelve_lines_whole(self):
+        job = Queue().enqueue([*range(10)])
+        page = self.open("nobroker_job_payload", job.pk, user=root(), viewport=PHONE)
+        hidden = "field => field.scrollHeight - field.clientHeight"
+        self.assertEqual(page.get_by_label("Payload as JSON").evaluate(hidden), 0)
 
     def test_browser_asks_before_a_button_drops_an_edit(self):
         schedule("report", add, args=[1, 2], every=3600)

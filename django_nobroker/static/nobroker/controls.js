@@ -5,6 +5,7 @@
     // A second submission within N milliseconds is a double click.
     const DOUBLE_CLICK = 2000;
     const submitted = new WeakMap();
+    const isPosted = 'posted' in document.currentScript.dataset;
 
     function openMenus() {
         return document.querySelectorAll('.nobroker-menu[open]');
@@ -62,8 +63,8 @@
         }
     });
 
-    // A confirmation is the answer to a POST, which Back cannot load again. So its entry in the
-    // history becomes the page before it, once its own URLs no longer depend on the address.
+    // Back cannot load the answer to a POST again, so its entry in the history becomes a GET. For a
+    // confirmation, that is the page before it, once its own URLs no longer depend on the address.
     document.addEventListener('DOMContentLoaded', () => {
         const form = document.querySelector('form[data-history]');
         if (form) {
@@ -72,6 +73,8 @@
                 link.setAttribute('href', link.href);
             }
             history.replaceState(null, '', form.dataset.history);
+        } else if (isPosted) {
+            history.replaceState(null, '', location.href);
         }
         // A form that was refused still has its text.
         edited = document.querySelector('#content:has(.errornote) textarea:not([hidden])')?.form;
