@@ -42,6 +42,11 @@ class PayloadEditingTests(TestCase):
         note = LogEntry.objects.get().change_message
         self.assertEqual(note, "Payload edited and job retried. Changed: to.")
 
+    def test_form_promises_masks_only_to_those_who_get_them(self):
+        self.assertContains(self.client.get(page(self.job, "payload")), "Secrets are shown as")
+        self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="bob"))
+        self.assertNotContains(self.client.get(page(self.job, "payload")), "Secrets are shown as")
+
     def test_own_time_limit_is_shown_previewed_and_changed(self):
         alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
         self.assertContains(self.client.get(page(self.job, "payload")), 'value="30" required')
