@@ -81,5 +81,18 @@ class StalenessTests(PageTestCase):
         self.assertContains(self.submit(page, "Pause"), "Nothing was done because your login")
         self.assertEqual(held_tasks("default"), {})
 
+    def test_login_required_middleware_drops_the_action_and_leads_back_to_its_page(self):
+        middleware = "django.contrib.auth.middleware.LoginRequiredMiddleware"
+        self.enterContext(self.modify_settings(MIDDLEWARE={"append": middleware}))
+        self.enterContext(self.settings(LOGIN_URL="admin:login"))
+        for url in (TASK, QUEUE):
+            with self.subTest(url):
+                page = self.client.get(url)
+                self.client.logout()
+                login = self.submit(page, "Pause")
+                self.client.force_login(page.wsgi_request.user)
+                self.assertContains(self.client.get(login.context["next"], follow=True), ">Pause<")
+        self.assertEqual((held_tasks("default"), QueueControl.objects.count()), ({}, 0))
+
     def test_unknown_task_has_no_page(self):
         self.assertEqual(self.client.get(f"{JOBS}tasks/no.such.task/").status_code, 404)
