@@ -1,12 +1,15 @@
 """A customer imports contacts in the shop, and a manager approves them."""
 
 from unittest import mock
+from uuid import uuid4
 
-from django.contrib.auth.models import Permission
+from django.contrib.auth.models import Permission, User
 from django.test import modify_settings
 
+from django_nobroker import Queue
 from testproject.shop.imports import directory
 from testproject.shop.models import Contact, Order, Upload
+from testproject.shop.ordering import place_order
 from tests.shop.scene import Shop
 from tests.shop.spreadsheets import FILES
 from tests.support.work import Background, eventually, worker
@@ -108,3 +111,11 @@ class ImportTests(Shop, BrowserTestCase):
         self.assertEqual(urls, [self.live_server_url + Order.objects.get().get_absolute_url()] * 2)
         urls = self.choose(FILES[0]).evaluate(SUBMIT_TWICE)
         self.assertEqual(urls, [self.live_server_url + Upload.objects.get().get_absolute_url()] * 2)
+
+    def test_order_with_an_error_fits_a_phone(self):
+        order = place_order(User.objects.get(), {}, uuid4())
+        queue = Queue("webhooks")
+        queue.nack(queue.lease_one(), error=ConnectionRefusedError("The warehouse is closed."))
+        self.page.goto(self.live_server_url + order.get_absolute_url())
+        self.see(self.page.get_by_text("The warehouse is closed.")).to_be_visible()
+        self.assertEqual(self.page.evaluate("document.documentElement.scrollWidth"), PHONE["width"])
