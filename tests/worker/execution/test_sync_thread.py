@@ -100,6 +100,33 @@ class SyncThreadTests(Quiet, TransactionTestCase):
         self.run_in_background(follow_up)
         self.assert_each_had_its_own_session()
 
+    def test_tasks_that_outlive_their_jobs_share_a_thread_but_no_connection(self):
+        @sync_to_async
+        def look():
+            return threading.current_thread(), connections["default"]
+
+        async def follow_up(has_begun, jobs_have_ended):
+            has_begun.set()
+            await jobs_have_ended.wait()
+            seen.append({await look(), await look()})
+
+        seen = []
+        self.run_in_background(follow_up)
+        [(first_thread, first_connection)], [(second_thread, second_connection)] = seen
+        self.assertIs(first_thread, second_thread)
+        self.assertIsNot(first_connection, second_connection)
+
+    def test_loop_may_begin_after_its_job(self):
+        async def export(has_begun, jobs_have_ended):
+            has_begun.set()
+            await jobs_have_ended.wait()
+            names.extend([group.name async for group in Group.objects.aiterator(chunk_size=1)])
+
+        names = []
+        Group.objects.bulk_create(Group(name=name) for name in "abc")
+        self.run_in_background(export)
+        self.assertCountEqual(names, "abcabc")
+
     def test_task_that_outlives_its_job_finishes_its_loop(self):
         async def export(has_begun, jobs_have_ended):
             async for group in Group.objects.aiterator(chunk_size=1):
