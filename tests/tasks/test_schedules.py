@@ -6,7 +6,10 @@ from unittest import mock, skipUnless
 from zoneinfo import ZoneInfo
 
 from asgiref.sync import async_to_sync
-from django.db import DatabaseError, connection, transaction
+from django.core.management.sql import emit_post_migrate_signal
+from django.db import DatabaseError, connection, migrations, transaction
+from django.db.migrations.state import ProjectState
+from django.dispatch import Signal
 from django.test import TestCase, TransactionTestCase, override_settings, skipUnlessDBFeature
 from django.utils import timezone
 
@@ -93,6 +96,19 @@ class ScheduleTests(Quiet, TestCase):
             schedule("report:acme:1", **SYNC)
         self.assertEqual(len({each.payload_text for each in Schedule.objects.all()}), 1)
         self.assertEqual(Schedule.objects.count(), 2)
+
+    @override_settings(TENANT_APPS=["shop"])
+    def test_migrating_a_tenant_may_repeat_a_shared_schedule(self):
+        def put(name, *args, **kwargs):
+            schedule(name, **SYNC)
+
+        signal, migration = Signal(), migrations.Migration("0001", "shop")
+        signal.connect(partial(put, "receiver"), weak=False)
+        migration.operations = [migrations.RunPython(partial(put, "migration"))]
+        with schema("acme"), mock.patch("django.db.models.signals.post_migrate", signal):
+            emit_post_migrate_signal(0, False, "default")
+            migration.apply(ProjectState(), connection.schema_editor(atomic=False))
+        self.assertCountEqual(Schedule.objects.values_list("pk"), [("receiver",), ("migration",)])
 
     @schema("acme")
     def test_tenant_may_use_any_name_with_its_own_table_or_in_production(self):
