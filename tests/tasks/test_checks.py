@@ -173,6 +173,7 @@ class PolicyCheckTests(SimpleTestCase):
             self.assertRegex(self.check("unique=Unique()", "ledger"), "E071.*tasks.sample")
             self.assertNotIn("E071", self.check("unique=Unique(), ordered=False", "ledger"))
             self.assertNotIn("E071", self.check("unique=Unique()", "other"))
+            self.assertNotIn("E071", self.check("unique=Unique()", "**options"))
 
     def test_key_of_a_queue_that_fits_none_of_its_tasks_is_reported(self):
         backends = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"], "QUEUES": []}}
