@@ -19,7 +19,7 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import contestants, realistic, summary
+from benchmarks import contestants, items, realistic, summary
 from benchmarks.harness import chart, measuring, rounds, servers
 from tests import settings
 from tests.docs.pages import Page
@@ -174,7 +174,8 @@ class ContestantsTests(SimpleTestCase):
     def test_every_contestant_has_a_file_and_every_file_a_contestant(self):
         about = {"__init__", "__main__", "contract", "tasks", "work"}
         files = {path.stem for path in (FOLDER / "contestants").glob("*.py")}
-        self.assertEqual(files - about, {entry.module for entry in contestants.ENTRIES})
+        modules = {entry.module for entry in contestants.ENTRIES}
+        self.assertEqual(files - about, modules | {module for _, module in items.QUEUES.values()})
 
     def test_every_name_is_one_word_and_unique(self):
         names = [entry.name for entry in contestants.ENTRIES]

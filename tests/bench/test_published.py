@@ -12,7 +12,7 @@ from tests.support.processes import ROOT
 if not (ROOT / "benchmarks").is_dir():
     raise SkipTest("The benchmarks are not part of this copy.")
 
-from benchmarks import ordinary, realistic, slow_calls, summary, workflows
+from benchmarks import items, ordinary, realistic, slow_calls, summary, workflows
 from benchmarks.handlers.setups import SETUPS
 from benchmarks.harness import rounds
 
@@ -114,6 +114,7 @@ class ManualTests(SimpleTestCase):
                 rows,
                 *calls("slow-calls", "slow-calls-200", "slow-queries", "short-jobs"),
                 workflows.table(stored("workflows")),
+                items.table(stored("items")),
             ],
             "benchmarks/results/ordinary.md": traffic(
                 "ordinary-mysql", "ordinary-sqlite", "limits-10"

@@ -79,7 +79,8 @@ class StalledTests(NetworkCase):
         worker = self.worker("notice_loss_first", database=self.through)
         self.wait_for_mark("started")
         # The only statement that renews a lease and changes nothing else.
-        self.proxy.stall(b"SKIP LOCKED")
+        is_mariadb = getattr(connection, "mysql_is_mariadb", False)
+        self.proxy.stall(b"FOR UPDATE NOWAIT" if is_mariadb else b"SKIP LOCKED")
         self.wait_for_mark("noticed")
         self.assertEqual(self.marks("noticed"), ["True"])
         other = self.worker("notice_loss_first")

@@ -36,7 +36,7 @@ class StateTests(VerbCase):
         for name, statuses in {
             **{status: [status] for status in COLUMNS},
             "due": ["ready"],
-            "ready": ["ready", "scheduled", "retrying", "blocked"],
+            "waiting": ["ready", "scheduled", "retrying", "blocked"],
             "delayed": ["scheduled", "retrying"],
             "failing": ["retrying"],
             "leased": ["running"],

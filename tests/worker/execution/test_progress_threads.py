@@ -260,8 +260,8 @@ class BurstTests(ProgressCase):
             try:
                 return execute(statement, *args)
             except OperationalError:
-                # SQLite's probe for its lock is meant to fail.
-                if statement != "BEGIN IMMEDIATE":
+                # The probes of SQLite and MariaDB for a lock are meant to fail, and don't wait.
+                if not statement.endswith(("BEGIN IMMEDIATE", " NOWAIT")):
                     timeouts.append(statement)
                 raise
 
