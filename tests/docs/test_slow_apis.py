@@ -200,8 +200,10 @@ class HardCaseTests(SlowApiTestCase):
             self.work(script)
             self.assert_paid_once(9 * hour)
         self.assertEqual(self.states("attempts = 1"), {"done": 6})
-        # Only one job ran into the quota.
-        self.assertEqual(len(self.api.prompts), 18 + 3)
+        # Only one job ran into the quota, once. Its calls that hadn't begun by then weren't made.
+        refused = Counter(self.api.prompts) - Counter(self.api.paid)
+        self.assertEqual(len({prompt.split()[-1] for prompt in refused}), 1)
+        self.assertEqual(set(refused.values()), {1})
 
         self.api.refusal = lambda prompt: (429, "insufficient_quota")
         self.work(TRANSLATE)
