@@ -21,6 +21,8 @@ QUEUES = {
     "django-nobroker on SQLite": ("django-nobroker-tasks@sqlite", "nobroker_items"),
     PEER: ("Celery@redis", "celery_batches"),
 }
+# The rows that are faster with two worker processes than with one. Check with --processes.
+TWO_PROCESSES = ("django-nobroker on PostgreSQL", PEER)
 SIZES = (10, 500, 1000)
 # Celery's messages are sent one by one, so it gets this part of the items.
 PEERS_PART = 4
@@ -39,7 +41,7 @@ def main():
         report["rounds"].append(
             {
                 name: projects.apart(
-                    measure, name, report["sizes"], options.items, options.peer_processes
+                    measure, name, report["sizes"], options.items, options.processes
                 )
                 for name in rounds.order(list(QUEUES), turn)
             }
@@ -54,7 +56,7 @@ def parse():
     parser = environment.parser(__doc__)
     parser.add_argument("--size", type=environment.positive, action="append", help="of a call")
     parser.add_argument("--items", type=environment.positive, default=20_000)
-    parser.add_argument("--peer-processes", type=environment.positive, default=2)
+    parser.add_argument("--processes", type=environment.positive, help="instead of the fastest")
     parser.add_argument("--rounds", type=environment.positive, default=7)
     parser.add_argument("--json", type=Path, metavar="FILE", help="where to keep the results")
     return parser.parse_args()
@@ -72,7 +74,7 @@ def table(report):
     return "\n".join(lines)
 
 
-def measure(name, sizes, count, peer_processes=2):
+def measure(name, sizes, count, processes=None):
     """Return one queue's rate for each size, in a database of its own."""
     base, module = QUEUES[name]
     # Only workers use the size.
@@ -81,7 +83,7 @@ def measure(name, sizes, count, peer_processes=2):
     rates = []
     with projects.Project(replace(contestants.named(base), module=module)) as project:
         contestant = project.contestant
-        contestant.processes = peer_processes if name == PEER else 1
+        contestant.processes = processes or (2 if name in TWO_PROCESSES else 1)
         for size in sizes:
             os.environ["BENCHMARK_SIZE"] = str(size)
             marks = Marks.create(project.directory / f"marks-{size}", stamps=0)
