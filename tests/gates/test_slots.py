@@ -9,7 +9,9 @@ from django.test import TestCase, override_settings
 from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
 from django_nobroker.db.clock import Now
 from django_nobroker.models import Ticket
+from django_nobroker.models.tickets import TURN_PREFIX
 from django_nobroker.transitions.gates import reservations
+from django_nobroker.transitions.gates.admission import run_round
 from tests.support.preparing import also_prepared
 from tests.support.rows import alter, bring_forward, expire
 
@@ -29,6 +31,24 @@ class LimitTests(GatesMixin, TestCase):
         self.queue.ack(first)
         admit()
         self.assertFalse(Ticket.objects.exists())
+
+    def test_pausing_a_queue_leaves_no_timer_at_the_turns_of_its_jobs(self):
+        limits = [Limit(1, key="a"), Limit(1, key="b")]
+        Queue("other").enqueue("running", limit=limits[0])
+        Queue("other").lease()
+        self.queue.enqueue_many(range(3), limit=limits)
+        admit()
+        # Once a job has been admitted and blocked again, its turn's ticket has no queue.
+        turns = Ticket.objects.filter(gate__startswith=TURN_PREFIX)
+        Ticket.objects.filter(pk=turns.filter(state="waiting").last().pk).update(queue="")
+        self.queue.pause()
+        self.assertFalse(turns.filter(job=None).exists())
+
+    def test_rounds_end_after_a_timer_of_an_unknown_kind(self):
+        self.queue.enqueue(1, limit=Limit(1))
+        Ticket.objects.create(gate=f"{TURN_PREFIX}a", kind="turn", state="idle", check_at=Now())
+        run_round("default")
+        self.assertFalse(Ticket.objects.filter(job=None).exists())
 
     def test_keys_are_independent_and_span_queues(self):
         limit = Limit(1, key="shop:{shop}")
