@@ -1,6 +1,6 @@
 """Workers and programs with manual leases take jobs. A lease is lost by waiting for too long."""
 
-from django_nobroker import LeaseLost, Queue
+from django_nobroker import LeaseLost, Queue, log
 from django_nobroker.testing import run_due
 from tests.histories import project
 from tests.histories.ledger import UNFINISHED, Moment
@@ -105,7 +105,12 @@ def work(history, queue="shop-*", meanwhile=0, stall=False):
             if stall:
                 history.clock.advance(LEASE)
                 operator.recover(history)
-            history.play(meanwhile)
+            # They stand for other processes, so they must not count as the job's own calls.
+            token = log.current.set(None)
+            try:
+                history.play(meanwhile)
+            finally:
+                log.current.reset(token)
         handlers.perform(ledger, run)
 
     project.job_called.connect(run_job)
