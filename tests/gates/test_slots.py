@@ -44,6 +44,18 @@ class LimitTests(GatesMixin, TestCase):
         self.queue.pause()
         self.assertFalse(turns.filter(job=None).exists())
 
+    def test_jobs_with_several_limits_keep_their_order_across_pauses(self):
+        limits = [Limit(1, key="a"), Limit(1, key="b")]
+        self.queue.enqueue_many(range(8), limit=limits)
+        for number in (8, 9, 10):
+            self.queue.enqueue(number, limit=limits)
+        for number in range(11):
+            [job] = self.lease(number)
+            self.queue.pause()
+            self.queue.ack(job)
+            admit()
+            self.queue.resume()
+
     def test_rounds_end_after_a_timer_of_an_unknown_kind(self):
         self.queue.enqueue(1, limit=Limit(1))
         Ticket.objects.create(gate=f"{TURN_PREFIX}a", kind="turn", state="idle", check_at=Now())
