@@ -16,7 +16,7 @@ from ..conf import APIClient
 from ..exceptions import JobNotFound, KeyTaken, QueueError
 from ..models import FORMAT_VERSION, Job, JobQuerySet, State
 from ..policies import MOST_ATTEMPTS
-from ..transitions.enqueue import options_of
+from ..transitions.enqueue_options import options_of
 from ..ukue import codec
 from ..values.recurrence import slot_of
 from . import fields, openapi, serializers

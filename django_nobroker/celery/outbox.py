@@ -22,7 +22,7 @@ from django.db import Error, connections, transaction
 from .. import sql, transitions
 from ..middleware import chain
 from ..models import Job
-from ..transitions.enqueue import EnqueueOptions
+from ..transitions.enqueue_options import EnqueueOptions
 from ..values import payloads
 from .connections import retrying
 

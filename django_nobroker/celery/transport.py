@@ -22,7 +22,7 @@ from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
 from ..models.tickets import TASK_TICKETS, Ticket
-from ..transitions.enqueue import EnqueueOptions
+from ..transitions.enqueue_options import EnqueueOptions
 from . import CANNOT_CONSUME, chords, control, messages, outbox
 from .app import acks_early, get_app
 from .connections import NEVER, retrying

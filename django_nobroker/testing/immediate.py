@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ..models import Batch, Job, Step
     from ..models.tickets import Dependency
     from ..tasks.framework import Task
-    from ..transitions.enqueue import EnqueueOptions
+    from ..transitions.enqueue_options import EnqueueOptions
 
 
 # Whether an ImmediateBackend is running a task, which called us.
@@ -70,7 +70,7 @@ class ImmediateBackend(NobrokerBackend):
     ) -> list[Job]:
         from ..middleware import chain
         from ..models import Job, State
-        from ..transitions.enqueue import filled
+        from ..transitions.enqueue_options import filled
         from ..transitions.gates.issuing import keyed_tickets
 
         texts = [call.text for call in made]

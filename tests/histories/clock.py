@@ -24,7 +24,7 @@ MAX_STATEMENTS = 20_000
 # The modules that would sleep or read the time of day during a history.
 USERS_OF_TIME = (
     "django_nobroker.sql.sqlite",
-    "django_nobroker.transitions.enqueue",
+    "django_nobroker.transitions.enqueue_options",
     "django_nobroker.worker.execution.atomic",
     "django_nobroker.worker.execution.checkpoints",
 )

@@ -1,18 +1,20 @@
 """Limits of MySQL's and MariaDB's servers: what a statement holds, and what clusters refuse."""
 
+from contextlib import contextmanager
 from unittest import mock, skipUnless
 
 from django.db import IntegrityError, OperationalError, connection, transaction
 from django.test import TransactionTestCase
 
 from django_nobroker import Queue, SerializationError, sql
-from django_nobroker.sql import checks, mysql
+from django_nobroker.sql import checks, mysql, mysql_locks, mysql_packets
 from django_nobroker.sql.session_values import ATTRIBUTE, asked
 
 DIALECT = sql.dialect(connection)
 LARGE = "x" * 3_000_000
 
 
+@contextmanager
 def answering(part, answer):
     """Let the server give this answer, or raise it, to queries that contain `part`."""
 
@@ -23,7 +25,12 @@ def answering(part, answer):
             raise answer
         return answer
 
-    return mock.patch.object(mysql, "asked", ask)
+    with (
+        mock.patch.object(mysql, "asked", ask),
+        mock.patch.object(mysql_locks, "asked", ask),
+        mock.patch.object(mysql_packets, "asked", ask),
+    ):
+        yield
 
 
 @skipUnless(DIALECT.name == "MySQL", "for MySQL and MariaDB")

@@ -14,7 +14,7 @@ from hypothesis.extra.django import TestCase as HypothesisTestCase
 
 from django_nobroker import Queue, sql
 from django_nobroker.models import Job
-from django_nobroker.sql import mysql
+from django_nobroker.sql import mysql_packets
 from django_nobroker.sql.base import Dialect
 from django_nobroker.transitions import moves, settle
 from django_nobroker.values.failures import Failure
@@ -27,7 +27,7 @@ class PacketTests(SimpleTestCase):
     @given(st.lists(st.integers(0, 400_000), max_size=30), st.integers(1_000, 500_000))
     def test_packets_keep_all_rows_and_fit_the_limit(self, sizes, limit):
         texts = ["x" * size for size in sizes]
-        batches = list(mysql.packets(texts, limit))
+        batches = list(mysql_packets.packets(texts, limit))
         self.assertEqual([text for batch in batches for text in batch], texts)
         for batch in batches:
             self.assertTrue(batch)
@@ -35,14 +35,14 @@ class PacketTests(SimpleTestCase):
 
     def test_packet_has_at_most_a_thousand_rows(self):
         self.assertEqual(
-            [len(batch) for batch in mysql.packets(["{}"] * 2500, 10**9)], [1000, 1000, 500]
+            [len(batch) for batch in mysql_packets.packets(["{}"] * 2500, 10**9)], [1000, 1000, 500]
         )
 
     @given(st.text(st.sampled_from("ab\"\\'\x00é")))
     def test_escaped_size_counts_escape_characters(self, text):
         payload = json.dumps(text)
         escaped = payload.replace("\\", "\\\\").replace('"', '\\"').replace("'", "\\'")
-        self.assertEqual(mysql.escaped_size(payload), len(escaped))
+        self.assertEqual(mysql_packets.escaped_size(payload), len(escaped))
 
 
 class AliasTests(TestCase):

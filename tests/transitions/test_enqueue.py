@@ -10,7 +10,8 @@ from django.utils.timezone import now
 
 from django_nobroker import Queue, QueueError, SerializationError
 from django_nobroker.models import Job
-from django_nobroker.transitions.enqueue import EnqueueOptions, enqueue, enqueue_many, options_of
+from django_nobroker.transitions.enqueue import enqueue, enqueue_many
+from django_nobroker.transitions.enqueue_options import EnqueueOptions, options_of
 
 
 class Marker(Exception):

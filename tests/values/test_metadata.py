@@ -8,7 +8,7 @@ from django.utils import timezone, translation
 from django_nobroker import Job, Queue, transitions
 from django_nobroker.exceptions import SerializationError
 from django_nobroker.middleware import LocaleMiddleware, chain
-from django_nobroker.transitions.enqueue import EnqueueOptions
+from django_nobroker.transitions.enqueue_options import EnqueueOptions
 from tests.support.rows import insert
 
 
