@@ -155,6 +155,22 @@ class AtomicMixin(Quiet):
         self.assertEqual((job.state, job.attempts, job.snoozes), ("done", 1, 2))
         self.assertEqual((stats.succeeded, stats.failed, groups()), (1, 0, {"a"}))
 
+    def test_conflict_uses_the_only_attempt_of_a_handler_that_was_called(self):
+        charges = []
+
+        @policy(atomic=True)
+        def handler(job):
+            charges.append(job.payload)
+            raise OperationalError("conflict")
+
+        job = Queue().enqueue("card", max_attempts=1)
+        with mock.patch.object(type(settle.sql.dialect(connection)), "is_rollback") as is_rollback:
+            is_rollback.side_effect = lambda error: "conflict" in str(error)
+            work(handler, max_jobs=1)
+        job = fresh(job)
+        self.assertEqual((job.state, job.snoozes, charges), ("dead", 0, ["card"]))
+        self.assertEqual(job.last_error, "OperationalError: conflict")
+
 
 class InlineTests(AtomicMixin, TestCase):
     pass
