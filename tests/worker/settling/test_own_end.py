@@ -52,6 +52,25 @@ class OwnEndCases(Quiet):
         self.assertEqual(Queue().jobs.retry(), len(jobs))
         self.assertEqual(work(lambda job: None).succeeded, len(jobs))
 
+    def test_job_that_calls_its_own_delete_and_fails_stays_deleted(self):
+        def handler(job):
+            job.delete()
+            raise TimeoutError
+
+        Queue().enqueue("card number")
+        work(handler)
+        self.assertEqual((Job.objects.count(), Attempt.objects.count()), (0, 0))
+
+    def test_atomic_job_whose_own_delete_is_rolled_back_is_retried(self):
+        @policy(atomic=True)
+        def handler(job):
+            job.delete()
+            raise TimeoutError
+
+        job = Queue().enqueue(1)
+        work(handler, max_jobs=1)
+        self.assertEqual((states(job), fresh(job).last_error), (["ready"], "TimeoutError"))
+
     def test_job_that_then_snoozes_is_dead(self):
         def handler(job):
             end_itself(job)
