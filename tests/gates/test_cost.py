@@ -32,8 +32,8 @@ class RoundTests(Fast, TestCase):
             self.queue.ack(job)
         with counted() as counter:
             run_round("default")
-        # MySQL limits the round's time. SQLite takes its lock with an UPDATE.
-        self.assert_at_most(most + {"mysql": 2, "sqlite": 1}.get(connection.vendor, 0), counter)
+        # SQLite takes its lock with an UPDATE.
+        self.assert_at_most(most + (connection.vendor == "sqlite"), counter)
         self.assertEqual(len(self.queue.lease(2 * count)), count)
 
     def test_successor_with_an_ordered_key(self):

@@ -63,6 +63,7 @@ class JobIdTests(TestCase):
         self.assertEqual("".join(keys[int(result.id)][-1] for result in results), "1234516")
         self.assertEqual(stored("job_id"), [f"digest:{n}" for n in "312456"])
 
+    @mock.patch.object(job_ids, "MOST_RIVALS", 0)
     def test_enqueue_many_returns_a_job_that_took_a_key_since_it_looked(self):
         second = digest.enqueue(2)
         outdated = [job_ids.Use.FREE] * 3, {}
@@ -95,8 +96,6 @@ class JobIdTests(TestCase):
     @needs_own_sql
     @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"ordered": "all"}}}})
     def test_free_taken_and_repeated_keys_take_no_statement_for_each_job(self):
-        if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
-            self.skipTest("MySQL inserts each key under a lock of its own")
         even, every = [*range(0, 100, 2)], [*range(100)]
         for numbers in (even, even, every * 2):
             with CaptureQueriesContext(connection) as queries:
