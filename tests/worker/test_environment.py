@@ -52,8 +52,12 @@ class CopyTests(Quiet, TestCase):
         self.assertNotEqual(states(claimed), ["leased"])
         self.assertEqual((states(waiting), Job.objects.count()), (["done"], 3))
 
-    def test_workers_without_an_environment_run_everywhere(self):
+    def test_worker_without_an_environment_runs_nothing_until_it_adopts_the_database(self):
         job = Queue().enqueue(1)
+        with self.assertLogs("django_nobroker", "WARNING") as log:
+            self.assertEqual(work(nothing).leased, 0)
+        self.assertIn("belongs to production, but this process has no ENVIRONMENT", log.output[0])
+        table_version.adopt("default")
         work(nothing)
         self.assertEqual(states(job), ["done"])
 
