@@ -13,15 +13,24 @@ from django_nobroker.exceptions import QueueError
 from django_nobroker.values.payloads import MAX_BYTES
 
 NOT_BLANK = re.compile(r"\S")
-DECODER = JSONDecoder()
 # The characters of a JSON document, which takes about ten times as many bytes of memory.
 MAX_DOCUMENT = 64 * 2**20
+
+
+class WrittenFloat(float):
+    """A JSON number with a fraction or an exponent, which remembers its digits."""
+
+    def __init__(self, digits: str) -> None:
+        self.digits = digits
 
 
 class Text:
     """The lines of a seekable file, with their line endings. Each iteration starts over."""
 
-    def __init__(self, file: IO[bytes], encoding: str | None) -> None:
+    def __init__(
+        self, file: IO[bytes], encoding: str | None, *, keeps_digits: bool = False
+    ) -> None:
+        self._decoder = JSONDecoder(parse_float=WrittenFloat if keeps_digits else None)
         file.seek(0)
         encoding = encoding or detect_encoding(file.read(4))
         try:
@@ -63,7 +72,7 @@ class Text:
         for number, line in enumerate(self, 1):
             try:
                 if line.strip():
-                    yield f"Line {number}", DECODER.decode(line.rstrip())
+                    yield f"Line {number}", self._decoder.decode(line.rstrip())
             except (ValueError, RecursionError) as error:
                 raise _not_json(number, error) from None
 
@@ -81,7 +90,7 @@ class Text:
         end = 0
         while found := NOT_BLANK.search(text, end):
             try:
-                value, end = DECODER.raw_decode(text, found.start())
+                value, end = self._decoder.raw_decode(text, found.start())
             except (ValueError, RecursionError) as error:
                 raise _not_json(getattr(error, "lineno", 1), error) from None
             values.append(value)
