@@ -86,6 +86,19 @@ class OwnEndCases(Quiet):
         work(end_itself)
         self.assertEqual(states(*jobs), ["cancelled", None, "cancelled", "cancelled"])
 
+    def test_job_that_then_fails_frees_its_line_and_cancels_its_dependant(self):
+        def handler(job):
+            if job.payload in ENDINGS:
+                end_itself_and_fail(job)
+
+        for how in ("cancel", "delete"):
+            with self.subTest(how):
+                first = Queue().enqueue(how, subject=how, ordered=how)
+                jobs = [Queue().enqueue("next", ordered=how), Queue().enqueue("ship", after=first)]
+                work(handler)
+                work(handler)
+                self.assertEqual(states(first, *jobs), ["dead", "done", "cancelled"])
+
     def test_successor_keeps_the_keys_of_a_job_that_deleted_itself_and_failed(self):
         def enqueue(payload):
             unique = Unique(key="poll", until="finished")
