@@ -17,6 +17,7 @@ from ..exceptions import JobNotFound, KeyTaken, QueueError
 from ..models import FORMAT_VERSION, Job, JobQuerySet, State
 from ..policies import MOST_ATTEMPTS
 from ..transitions.enqueue_options import options_of
+from ..transitions.unwanted import UNWANTED_DEAD
 from ..ukue import codec
 from ..values.recurrence import slot_of
 from . import fields, openapi, serializers
@@ -261,7 +262,7 @@ def retry_job(request: HttpRequest, client: APIClient, id: int) -> HttpResponse:
 )
 def retry(request: HttpRequest, client: APIClient, queue: str = "", **_: Any) -> HttpResponse:
     """Requeue the dead jobs of one queue, or of all the client's queues."""
-    jobs = visible_jobs(client, queue).filter(state=State.DEAD)
+    jobs = visible_jobs(client, queue).filter(state=State.DEAD).exclude(UNWANTED_DEAD)
     return respond({"retried": transitions.requeue(jobs)})
 
 

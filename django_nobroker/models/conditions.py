@@ -49,7 +49,7 @@ class _InSubquery(In):
 
 
 class InIds(_InSubquery):
-    """The field has one of the job IDs that a queryset selects."""
+    """The field has one of the job IDs that a queryset selects, each regardless of other jobs."""
 
     def as_postgresql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         if ROW_BY_ROW in compiler.query.annotations:

@@ -99,7 +99,8 @@ def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -
     dialect = sql.dialect(connections[alias])
     cancel = partial(inbox.operate, alias, gated, partial(endings.cancel, jobs, **EXPIRED))
     count = retry_on_conflict(
-        alias, lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True)
+        alias,
+        lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True, reads_other_jobs=False),
     )
     if count:
         _log(count, lane.queue)

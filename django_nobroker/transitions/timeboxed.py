@@ -17,7 +17,7 @@ from .. import sql
 from ..db.clock import monotonic
 from ..models import Job, JobQuerySet, State
 from ..sql.refusals import explaining_references
-from . import operate
+from . import operate, selection
 from .conflicts import retry_on_conflict
 from .gates.withholding import Withholding
 
@@ -109,4 +109,4 @@ def change_chunk(jobs: JobQuerySet, ids: Sequence[int], change: Change, witness:
             witness(before)
         return len(before)
 
-    return retry_on_conflict(jobs.db, partial(dialect.change_locked, jobs, ids, work))
+    return retry_on_conflict(jobs.db, partial(selection.change_locked, jobs, ids, work))

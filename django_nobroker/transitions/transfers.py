@@ -16,6 +16,7 @@ from .gates.inbox import blocked_time
 from .gates.issuing import Issuer
 from .notifications import announce
 from .operate import chunks
+from .selection import change_locked
 
 # Payloads can be large, so an export loads only this many at once.
 LOADED_AT_ONCE = 50
@@ -70,4 +71,4 @@ def export_jobs(jobs: JobQuerySet, write: Callable[[Iterable[Job]], None]) -> It
         return endings.delete(jobs, ids)
 
     for ids, _ in chunks(jobs):
-        yield retry_on_conflict(jobs.db, partial(dialect.change_locked, jobs, list(ids), move))
+        yield retry_on_conflict(jobs.db, partial(change_locked, jobs, list(ids), move))

@@ -171,6 +171,12 @@ class ManageTests(APIMixin, TestCase):
         self.assertEqual(self.post("retry", {"queue": "videos"}), {"retried": 0})
         self.assertEqual(self.post("retry"), {"retried": 2})
 
+    def test_retry_of_all_leaves_out_a_dead_letter_whose_subject_was_cancelled(self):
+        self.dead_letter("images")
+        Job.objects.update(subject="order:7")
+        Job.objects.about("order:7").cancel()
+        self.assertEqual(self.post("retry"), {"retried": 0})
+
     def test_deleting_a_running_job_revokes_its_lease(self):
         pk = self.enqueue()
         job = self.claim()

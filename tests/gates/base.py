@@ -5,6 +5,8 @@ import secrets
 from datetime import timedelta
 from unittest import mock
 
+from django.db.models import QuerySet
+
 from django_nobroker import Job, Queue
 from django_nobroker.consuming import leasing
 from django_nobroker.consuming.leasing import shared_gatekeeper
@@ -72,7 +74,9 @@ def elapse(seconds):
         KeyControl: ("paused_until", "used_at"),
     }
     for model, names in times.items():
-        model.objects.update(**{name: Shifted(name, -timedelta(seconds=seconds)) for name in names})
+        shifted = {name: Shifted(name, -timedelta(seconds=seconds)) for name in names}
+        # A job's own update() would also ask for a round.
+        QuerySet.update(model.objects.all(), **shifted)
     reached = Ticket.objects.exclude(reached_at=NOT_REACHED)
     reached.update(reached_at=Shifted("reached_at", -timedelta(seconds=seconds)))
 

@@ -120,7 +120,9 @@ class TaskFilter:
             for gate in gates_of(task, self._gates):
                 if missing := self._without_ticket(gate, ids):
                     issue = partial(self._issue, gate)
-                    self._dialect.change_locked(jobs.all(), missing, issue, skip_locked=True)
+                    self._dialect.change_locked(
+                        jobs.all(), missing, issue, skip_locked=True, reads_other_jobs=False
+                    )
 
     def _blocked_behind(self, lane: sql.Lane, job: Job) -> JobQuerySet:
         """Return the blocked jobs in a lane, of any task, that became due after `job`.

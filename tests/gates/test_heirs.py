@@ -1,0 +1,82 @@
+"""If a survivor is removed by its subject, the calls of other subjects still have their run."""
+
+from django.contrib.auth.models import Group
+from django.db.models import Q
+from django.test import TestCase
+
+from django_nobroker import Job, Unique
+from tests.support.preparing import also_prepared
+
+from .base import HOUR, GatesMixin, admit, elapse, rows
+
+about = Job.objects.about
+REMOVALS = {
+    "cancel": lambda: about("a").cancel(),
+    "delete": lambda: about("a").delete(),
+    "waiting only": lambda: Job.objects.filter(subject="a", state="ready").cancel(),
+    "subquery": lambda: Job.objects.filter(subject__in=Group.objects.values("name")).cancel(),
+    "prefix": lambda: Job.objects.filter(subject__startswith="a").cancel(),
+    "or": lambda: Job.objects.filter(Q(subject="a", state="ready") | Q(priority=9)).cancel(),
+}
+
+
+@also_prepared
+class HeirTests(GatesMixin, TestCase):
+    def merge(self, subjects, **options):
+        """Return a job for each subject, all merged into one that is due in an hour."""
+        unique = Unique(key="statement", **options)
+        delay = 0 if options else HOUR
+        jobs = [
+            self.queue.enqueue(name, subject=name, unique=unique, delay=delay) for name in subjects
+        ]
+        admit()
+        return jobs
+
+    def run_later(self, *payloads):
+        self.lease()
+        elapse(HOUR)
+        self.finish(*payloads)
+
+    def test_other_subjects_run_once_at_their_time_and_then_their_dependants(self):
+        Group.objects.create(name="a")
+        for name, remove in REMOVALS.items():
+            with self.subTest(name):
+                *_, last = self.merge("aabc")
+                self.queue.enqueue("mail", after=last)
+                admit()
+                remove()
+                self.run_later("b")
+                self.finish("mail")
+                self.lease()
+
+    def test_debounced_call_takes_the_place_of_the_last(self):
+        self.merge("bca", debounce=HOUR)
+        about("a").cancel()
+        self.run_later("c")
+
+    def test_nothing_runs_once_each_subject_is_cancelled(self):
+        for order in ("abc", "cba", "bac"):
+            with self.subTest(order):
+                self.merge("abc")
+                for subject in order:
+                    about(subject).filter(state="ready").cancel()
+                    admit()
+                self.run_later()
+
+    def test_cancelling_by_id_or_queue_ends_the_work(self):
+        for remove in (lambda jobs: rows(jobs[0]).cancel(), lambda jobs: self.queue.jobs.cancel()):
+            remove(self.merge("ab"))
+            self.run_later()
+
+    def test_work_that_has_begun_is_not_repeated(self):
+        self.merge("ab")
+        elapse(HOUR)
+        self.lease("a")
+        about("a").cancel()
+        self.assertEqual(set(Job.objects.values_list("state", flat=True)), {"cancelled"})
+
+    def test_duplicate_keeps_its_error_when_its_subject_is_cancelled(self):
+        _, duplicate = self.merge("ab")
+        about("b").cancel()
+        self.assertTrue(rows(duplicate).get().error_class.endswith(".JobMerged"))
+        self.run_later("a")
