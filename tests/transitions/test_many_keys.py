@@ -178,6 +178,40 @@ class SlowRivalTests(RivalCase):
                 self.assertEqual([result.args[0] for result in results], order)
             self.assertIn(stored_numbers()[10:], [[n for n in order if n % 10] for order in orders])
 
+    def test_many_rivals_meet_no_deadlock(self):
+        def view(order):
+            with connection.execute_wrapper(note_deadlock):
+                return self.mail_all(order)
+
+        def note_deadlock(send, *args):
+            try:
+                return send(*args)
+            except OperationalError as error:
+                self.assertNotIn("deadlock", str(error).lower())
+                raise
+
+        orders = [random.Random(seed).sample(range(100), 40) for seed in range(6)]
+        answers = at_once(*(partial(view, order) for order in orders))
+        self.assertEqual([[result.args[0] for result in results] for results in answers], orders)
+        self.assertCountEqual(stored_numbers(), set().union(*orders))
+
+    def test_lock_timeout_of_the_transaction_is_restored(self):
+        is_postgresql = connection.vendor == "postgresql"
+        query = "SHOW lock_timeout" if is_postgresql else "SELECT @@innodb_lock_wait_timeout"
+
+        @transaction.atomic
+        def view():
+            execute(f"SET {'LOCAL lock' if is_postgresql else 'innodb_lock_wait'}_timeout = 54321")
+            before = execute(query)
+            self.mail_all([1, 2, 3])
+            return before, execute(query)
+
+        with transaction.atomic():
+            self.mail.enqueue(2)
+            call = Elsewhere(view)
+            call.wait(0.3)
+        self.assertEqual(*call.answer())
+
     def test_timeouts_of_the_session_end_the_wait_for_a_shared_key(self):
         def view(timeout):
             execute(timeout)
@@ -214,7 +248,7 @@ class SlowRivalTests(RivalCase):
             eventually(partial(sql.dialect(connection).may_block_others, connection))
             self.mail_all([1, 2])
         call.answer()
-        self.assertEqual((planning.call_count, stored_numbers()), (2, [2]))
+        self.assertEqual((planning.call_count, stored_numbers()), (1, [2]))
 
 
 class TriesTests(TestCase):
