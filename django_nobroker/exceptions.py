@@ -109,7 +109,7 @@ class LeaseInTransaction(QueueError, RuntimeError):
 
 
 class KeyTaken(QueueError):
-    """The `job_id` belongs to a job of another task or tenant; nothing was written."""
+    """The `job_id` belongs to a job of another task or owner; nothing was written."""
 
     def __init__(self, *args: object, task: str = "") -> None:
         super().__init__(*args)

@@ -15,8 +15,10 @@ from django.core.management import BaseCommand
 from django.db import connection, connections, transaction
 from django.dispatch import Signal
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings, tag
+from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, Queue, compat
+from django_nobroker.models import Schedule
 from tests.support.processes import finish, spawn
 from tests.task_samples import add
 
@@ -92,6 +94,15 @@ class RunningLoopTests(SimpleTestCase):
         self.addCleanup(asyncio._set_running_loop, None)
         compat.forget_running_loop()
         self.assertRaises(RuntimeError, asyncio.get_running_loop)
+
+
+class InsertWithoutTests(TestCase):
+    def test_omitted_column_is_not_named(self):
+        row = Schedule(name="a", payload_text="1", every=60, jitter=5)
+        with CaptureQueriesContext(connection) as queries:
+            compat.insert_without(Schedule.objects.using("default"), row, ["jitter"])
+        self.assertNotIn("jitter", queries[0]["sql"])
+        self.assertEqual([*Schedule.objects.values_list("every", "jitter")], [(60, None)])
 
 
 class RawDeleteTests(TestCase):

@@ -68,16 +68,15 @@ class ImmediateBackend(NobrokerBackend):
     def _write(
         self, task: Task[..., Any], made: Sequence[calls.Call], options: EnqueueOptions
     ) -> list[Job]:
-        from ..middleware import chain
         from ..models import Job, State
-        from ..transitions.enqueue_options import filled
+        from ..transitions.enqueue_options import filled, metadata_of
         from ..transitions.gates.issuing import keyed_tickets
 
         texts = [call.text for call in made]
         new = replace(options, max_attempts=1).new
         if options.gates is not None:
             keyed_tickets(options.gates, new, texts)
-        values = chain.collect_metadata() if options.metadata is None else options.metadata
+        values = metadata_of(options)
         job_ids, subjects = filled(options, "job_id", texts), filled(options, "subject", texts)
         now = datetime.now(UTC)
         jobs = [

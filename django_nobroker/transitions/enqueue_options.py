@@ -18,7 +18,7 @@ from .. import conf, sql
 from ..db.clock import Ahead
 from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, override
-from ..middleware import chain
+from ..middleware import chain, owners
 from ..models import Job, tenants
 from ..policies import ON_DEAD, TIMEOUT, checked_attempts, checked_limit, policy_of
 from ..tasks import forwarding
@@ -201,9 +201,19 @@ def filled(options: EnqueueOptions, name: str, texts: Sequence[str]) -> list[str
     return [fill(template, text) for text in texts]
 
 
+def metadata_of(options: EnqueueOptions) -> Mapping[str, Any]:
+    """Return the middleware's metadata. Raise QueueError if a key needs a role and has none."""
+    values = chain.collect_metadata() if options.metadata is None else options.metadata
+    if values and not (options.has_own_key or options.is_unattended):
+        is_unique = options.gates is not None and options.gates.unique
+        if is_unique or options.job_id is not None:
+            owners.require_roles(values)
+    return values
+
+
 def with_metadata(new: sql.NewJobs, options: EnqueueOptions) -> sql.NewJobs:
     """Return the rows with the middleware's metadata and our own, or raise SerializationError."""
-    values = chain.collect_metadata() if options.metadata is None else options.metadata
+    values = metadata_of(options)
     system = with_schema(options)
     if not options.task:
         system = _with_gates(system, options.gates)

@@ -221,6 +221,18 @@ class FormTests(TestCase):
         delete = reverse("admin:nobroker_schedule_delete", args=["sync"])
         self.assertEqual(self.client.post(delete, {"post": "yes"}).status_code, 403)
 
+    def test_page_shows_the_owner_without_secrets_and_an_edit_keeps_it(self):
+        add()
+        Schedule.objects.update(metadata_text='{"org":"<acme>","api_token":"hunter2hunter2"}')
+        for permissions in (["view_job"], ["view_job", "change_schedule"]):
+            User.objects.all().delete()
+            self.client.force_login(staff(*permissions))
+            shown = self.client.get(page("sync"))
+            self.assertContains(shown, "&quot;org&quot;: &quot;&lt;acme&gt;&quot;")
+            self.assertNotContains(shown, "hunter2")
+        self.assertRedirects(self.client.post(page("sync"), filled(payload_text="2")), LIST)
+        self.assertEqual(Schedule.objects.get().metadata["org"], "<acme>")
+
     def test_editing_keeps_masked_secrets(self):
         add()
         self.client.force_login(staff("view_job", "change_schedule"))

@@ -23,6 +23,8 @@ def installed(*names):
 
 
 class Outer:
+    metadata_roles = {"order": "context"}
+
     def enqueue(self, metadata):
         metadata.setdefault("order", []).append(type(self).__name__)
 
@@ -42,6 +44,7 @@ class Inner(Outer):
 
 
 class Storing:
+    metadata_roles = {}
     values = None
 
     def enqueue(self, metadata):

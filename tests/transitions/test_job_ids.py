@@ -22,6 +22,7 @@ TAGS = ["locks", "writes"]
 
 
 class Tenants:
+    metadata_roles = {"tenant": "owner"}
     current = None
 
     def enqueue(self, metadata):

@@ -13,6 +13,7 @@ from tests.support.rows import insert
 
 
 class Adding:
+    metadata_roles = {}
     values = {}
 
     def enqueue(self, metadata):

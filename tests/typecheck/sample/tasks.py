@@ -148,6 +148,8 @@ def record(job: Job) -> None:
 
 
 class TenantMiddleware:
+    metadata_roles = {"tenant": "owner"}
+
     def enqueue(self, metadata: dict[str, Any]) -> None:
         metadata["tenant"] = "a"
 
