@@ -7,13 +7,13 @@ from functools import wraps
 from http import HTTPStatus
 
 from django.contrib.auth.decorators import login_not_required
-from django.db import Error, connections, transaction
+from django.db import Error
 from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
-from . import sql
+from . import compat, sql
 from .conf import current
 from .reports.access import may
 from .reports.health import Depth, Facts, Health, check_all, judge
@@ -39,10 +39,7 @@ def for_monitors(view: View) -> View:
             content_type="text/plain; charset=utf-8",
         )
 
-    answer = login_not_required(never_cache(require_safe(guarded)))
-    for alias in connections:
-        answer = transaction.non_atomic_requests(using=alias)(answer)
-    return answer
+    return compat.without_atomic_requests(login_not_required(never_cache(require_safe(guarded))))
 
 
 def has_token(request: HttpRequest) -> bool:

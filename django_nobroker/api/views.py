@@ -7,11 +7,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
 from django.contrib.auth.decorators import login_not_required
-from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse
 from django.views.decorators.csrf import csrf_exempt
 
-from .. import __version__, conf, sql, transitions
+from .. import __version__, compat, conf, sql, transitions
 from ..conf import APIClient
 from ..exceptions import JobNotFound, KeyTaken, QueueError
 from ..models import FORMAT_VERSION, Job, JobQuerySet, State
@@ -48,10 +47,7 @@ router = Router()
 
 def api_view(view: View) -> View:
     """Exempt a view from CSRF checks, the login page and ATOMIC_REQUESTS."""
-    view = login_not_required(csrf_exempt(view))
-    for alias in connections:
-        view = transaction.non_atomic_requests(using=alias)(view)
-    return view
+    return compat.without_atomic_requests(login_not_required(csrf_exempt(view)))
 
 
 @api_view

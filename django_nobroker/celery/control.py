@@ -12,10 +12,10 @@ from celery import Celery
 from celery.utils.functional import maybe_list
 from celery.worker import control as panel
 from celery.worker import state as worker_state
-from django.utils.functional import cached_property
 from kombu import Queue
 
 from .. import conf, sql
+from ..compat import cached_property
 from ..db.clock import Now
 from ..models import Job, JobQuerySet, State, WorkerProcess
 from . import commands, messages, revocations

@@ -10,7 +10,8 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import BooleanField, F, Func
-from django.db.models.expressions import Combinable
+
+from ..compat import Combinable
 
 
 class ValidTime(Func):

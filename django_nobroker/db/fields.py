@@ -13,11 +13,10 @@ from django.conf import settings
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import lookups
-from django.db.models.base import ModelState
 from django.db.models.expressions import RawSQL
-from django.db.models.query_utils import DeferredAttribute
 from django.utils import timezone
 
+from ..compat import DeferredAttribute, ModelState
 from .constraints import ValidTime
 
 T = TypeVar("T")

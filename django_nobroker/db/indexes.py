@@ -9,7 +9,7 @@ from typing import Any
 
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models.constraints import UniqueConstraint
+from django.db.models import UniqueConstraint
 
 
 class WrittenOut(models.Lookup):

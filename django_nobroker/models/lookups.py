@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.db.models.expressions import Col
 from django.db.models.lookups import Exact, In
 
+from ..compat import Col
 from ..exceptions import QueueError
 
 

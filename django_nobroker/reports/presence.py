@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from django.db import connections
-from django.utils.functional import cached_property
 
 from .. import sql
+from ..compat import cached_property
 from ..conf import current
 from ..db.clock import Now
 from ..db.indexes import WrittenOut

@@ -15,8 +15,8 @@ from django.conf import settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model
-from django.db.models.base import ModelState
 
+from ..compat import ModelState
 from ..db.fields import UTCDateTimeField
 from .assignments import job_compiler
 from .preparing import fetch

@@ -11,8 +11,8 @@ from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.db.models import Manager, QuerySet
-from django.utils.functional import cached_property
 
+from ..compat import cached_property
 from ..db.clock import Ahead, Now
 from ..exceptions import MessageTimeout
 from ..interrupts import interruptible

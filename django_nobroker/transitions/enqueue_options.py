@@ -12,9 +12,9 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any, cast
 
 from django.db import models
-from django.utils.functional import cached_property
 
 from .. import conf, sql
+from ..compat import cached_property
 from ..db.clock import Ahead
 from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, override

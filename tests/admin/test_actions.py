@@ -1,16 +1,18 @@
 """What is done to many jobs at once: asked first, done in steps, told as it was."""
 
+from functools import partial, wraps
 from unittest import mock
 
+from django.contrib.admin import site
 from django.contrib.admin.models import DELETION, LogEntry
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TransactionTestCase, tag
 from django.urls import reverse
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Queue, compat, transitions
 from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import scanning
-from django_nobroker.models import Job
+from django_nobroker.models import BatchRecord, Job
 from django_nobroker.transitions import operate, timeboxed
 from tests.support.admin.actions import JOBS, LETTERS, Asking, AskingMixin
 from tests.support.admin.users import staff
@@ -294,3 +296,18 @@ class RequestInATransactionTests(AskingMixin, TransactionTestCase):
         ):
             self.answer(self.ask("retry", jobs))
         self.assertEqual(set(seen), {False})
+
+    def test_actions_are_exempt_if_the_decorator_returns_a_new_view_as_in_django_62(self):
+        def non_atomic_requests(using):
+            return lambda view: decorator(using)(wraps(view)(partial(view)))
+
+        decorator = transaction.non_atomic_requests
+        with mock.patch.object(transaction, "non_atomic_requests", non_atomic_requests):
+            urls = [
+                url
+                for model in (Job, BatchRecord)
+                for url in site.get_model_admin(model).get_urls()
+            ]
+        exempt = {url.name for url in urls if compat.non_atomic_aliases(url.callback)}
+        names = ("job_changelist", "job_act", "job_payload", "batchrecord_act")
+        self.assertLessEqual({f"nobroker_{name}" for name in names}, exempt)

@@ -11,7 +11,7 @@ from pathlib import Path
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import Celery
 from django.db import DatabaseError, close_old_connections, connection, connections, transaction
-from django.http import JsonResponse
+from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 from shop.models import Invoice
@@ -193,12 +193,12 @@ def enqueue_all():
 def sync_view(request):
     connections.close_all()
     waiting_job.enqueue(request.session["tenant"])
-    return JsonResponse(visible(), safe=False)
+    return HttpResponse(json.dumps(visible()), "application/json")
 
 
 async def async_view(request):
     await waiting_job.aenqueue(await request.session.aget("tenant"))
-    return JsonResponse(await sync_to_async(visible)(), safe=False)
+    return HttpResponse(json.dumps(await sync_to_async(visible)()), "application/json")
 
 
 urlpatterns = [path("sync", sync_view), path("async", async_view)]

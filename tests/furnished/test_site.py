@@ -25,7 +25,9 @@ COPIES = 4
 class SiteTests(WorkerTestCase):
     def setUp(self):
         super().setUp()
-        call_command("createcachetable", "furnished_cache")
+        cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache"}
+        with self.settings(CACHES={"default": cache | {"LOCATION": "furnished_cache"}}):
+            call_command("createcachetable")
         self.addCleanup(execute, "DROP TABLE furnished_cache")
         execute("CREATE TABLE furnished_logline (id varchar(36) PRIMARY KEY, message text)")
         self.addCleanup(execute, "DROP TABLE furnished_logline")

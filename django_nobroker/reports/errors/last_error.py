@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from django.db.models import Max
 from django.db.models.functions import Left
-from django.utils.functional import cached_property
 
+from ...compat import cached_property
 from ...db.fields import RawTextField
 from ...models import Attempt
 from ...models.membership import Among

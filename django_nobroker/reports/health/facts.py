@@ -7,8 +7,7 @@ from datetime import UTC, datetime
 from enum import IntEnum, auto
 from typing import Any
 
-from django.utils.functional import cached_property
-
+from ...compat import cached_property
 from ...db.clock import Now
 from ...models import WorkerProcess
 from ...sql import table_version

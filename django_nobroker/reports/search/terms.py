@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from django.utils.functional import cached_property
+from ...compat import cached_property
 
 # A word with a digit, an address, or a name with a value. A date may be the start of a time.
 _IDENTIFIER = re.compile(r"(?!\d{4}-\d\d-\d\d(t[\d:]*)?$).*[0-9@=]")

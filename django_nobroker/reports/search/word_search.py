@@ -15,8 +15,8 @@ from operator import and_, or_
 from typing import Any, NamedTuple
 
 from django.db.models import BooleanField, Case, Q, When
-from django.utils.functional import cached_property
 
+from ...compat import cached_property
 from ...models import Job, JobQuerySet
 from ...models.membership import Among
 from ...values.chunks import chunked

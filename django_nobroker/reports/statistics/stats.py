@@ -16,10 +16,10 @@ from typing import Any, Literal, NamedTuple
 from django.conf import settings
 from django.db import connections
 from django.db.models import Count, Max, Min, TextChoices
-from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from ... import sql
+from ...compat import cached_property
 from ...conf import current
 from ...db.clock import Now
 from ...db.indexes import WrittenOut

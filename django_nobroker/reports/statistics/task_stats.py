@@ -14,8 +14,8 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from django.db.models import Q, QuerySet
-from django.utils.functional import cached_property
 
+from ...compat import cached_property
 from ...models import TaskInterval, TaskTotal
 from ...values.task_counts import COLUMNS, TaskCounts
 from .periods import Period

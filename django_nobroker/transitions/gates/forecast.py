@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from django.db import connections
-from django.utils.functional import cached_property
 
 from ... import sql
+from ...compat import cached_property
 from ...db.clock import Now
 from ...db.indexes import WrittenOut
 from ...models import Job, State, WorkerProcess
