@@ -13,6 +13,7 @@ from django.conf import settings
 from django.contrib.admin import ModelAdmin
 from django.core.management import BaseCommand
 from django.db import connection, connections, transaction
+from django.db.models import F
 from django.dispatch import Signal
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings, tag
 from django.test.utils import CaptureQueriesContext
@@ -33,6 +34,15 @@ class AtomicBlockTests(TestCase):
         with transaction.atomic():
             self.assertTrue(compat.in_atomic_block(connection))
             self.assertEqual(compat.atomic_depth(connection), depth + 1)
+
+
+class ExtraTests(SimpleTestCase):
+    def test_names_and_ordering_of_extra_are_found(self):
+        # Django 6.2 deprecates these arguments.
+        with warnings.catch_warnings(action="ignore"):
+            query = Job.objects.extra(select={"one": "1"}, order_by=["-id"]).query
+        self.assertEqual([*query.annotation_select, *compat.extra_names(query)], ["one"])
+        self.assertIn(compat.full_ordering(query), (["-id"], [F("id").desc()]))
 
 
 class SettingValuesTests(SimpleTestCase):

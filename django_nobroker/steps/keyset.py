@@ -13,6 +13,7 @@ from typing import Any
 
 from django.db.models import F, Manager, Model, Q, QuerySet
 
+from .. import compat
 from ..exceptions import QueueError
 from ..models import Step
 
@@ -86,7 +87,7 @@ def _unique(page: QuerySet[Any]) -> list[Any]:
     rows = list(page)
     if not rows or not isinstance(rows[0], Model):
         return rows
-    identity = attrgetter("pk", *page.query.annotation_select, *page.query.extra_select)
+    identity = attrgetter("pk", *page.query.annotation_select, *compat.extra_names(page.query))
     return [next(copies) for _, copies in groupby(rows, identity)]
 
 
@@ -107,7 +108,7 @@ def _key_spellings(model: type[Model]) -> list[list[str]]:
 
 def _sign(queryset: QuerySet[Any]) -> str:
     """Return "-" if order_by() asks for descending keys. A model's default ordering is ignored."""
-    ordering = [*queryset.query.extra_order_by, *queryset.query.order_by]
+    ordering = compat.full_ordering(queryset.query)
     for names in _key_spellings(queryset.model):
         if ordering in (names, [*map(F, names)], [F(name).asc() for name in names]):
             return ""

@@ -169,7 +169,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
     def test_unusable_database_is_explained_and_the_others_work(self):
         for broken, alias, text in (
             (with_database("nosuch"), "nosuch", "doesn&#x27;t exist"),
-            (self.third_database("no/such/folder"), "third", "unable to open database file"),
+            (self.third_database("."), "third", "unable to open database file"),
             (self.third_database("empty"), "third", "migrate --database third"),
         ):
             with self.subTest(text), broken:

@@ -12,7 +12,7 @@ from tests.support.exits import STARTED, ExitCase
 
 from . import stage
 
-NO_SERVER = {"NAME": "/nonexistent/db.sqlite3"}
+NO_SERVER = {"NAME": "/"}
 
 
 @tag("any-database")

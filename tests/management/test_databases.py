@@ -43,7 +43,7 @@ class SystemCheckTests(LedgerMixin, TestCase):
         self.assertEqual(self.found("default", "ledger"), [])
 
     def test_unreachable_database_is_named(self):
-        with self.third_database("no/such/folder"):
+        with self.third_database("."):
             [note] = self.found("default", "ledger", "third")
         self.assertIn("'third' was not checked", note.msg)
         self.assertIn("unable to open database file", note.hint)
@@ -79,7 +79,7 @@ class CommandTests(LedgerMixin, TestCase):
     def test_nobroker_check_continues_after_an_unusable_database(self):
         for broken, code, text in (
             (with_database("nosuch"), 2, "'nosuch' doesn't exist"),
-            (self.third_database("no/such/folder"), 3, "'third' cannot be used"),
+            (self.third_database("."), 3, "'third' cannot be used"),
             (self.third_database("empty"), 4, "run manage.py migrate --database third"),
         ):
             with self.subTest(text), broken:
@@ -100,7 +100,7 @@ class CommandTests(LedgerMixin, TestCase):
                     self.assertEqual(run(*command)[2], "")
 
     def test_health_covers_every_database(self):
-        with self.third_database("no/such/folder"):
+        with self.third_database("."):
             code, out, err = run("nobroker", "health")
         self.assertEqual(code, 1)
         self.assertIn("Also checked: ledger, third.", out)
@@ -118,7 +118,7 @@ class CommandTests(LedgerMixin, TestCase):
     @override_settings(NOBROKER={"METRICS_TOKEN": "t" * 32})
     def test_readiness_depends_only_on_the_main_database(self):
         request = RequestFactory().get("/", headers={"Authorization": f"Bearer {'t' * 32}"})
-        with self.third_database("no/such/folder"):
+        with self.third_database("."):
             self.assertNotContains(views.ready(request), "third")
 
     def test_ids_of_19_digits_are_found(self):

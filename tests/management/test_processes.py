@@ -18,7 +18,7 @@ from tests.support.work import eventually
 
 HERE = "tests.management.test_processes"
 NOWHERE = {
-    "sqlite": "/nonexistent/nobroker.sqlite3",
+    "sqlite": "/",
     "postgresql": "nobroker_no_such_database",
     "mysql": "nobroker_no_such_database",
 }
