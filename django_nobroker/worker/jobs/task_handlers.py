@@ -71,6 +71,8 @@ class Handler:
     lasting_functions: set[str] = field(default_factory=set)
     # Whether an exception group whose members all choose one outcome has that outcome.
     opens_groups: ClassVar[bool] = True
+    # Whether it runs a `Call` instead of a job.
+    takes_items: ClassVar[bool] = False
 
     def prepare_thread(self) -> None:
         """Create what must outlive the attempt's context."""
