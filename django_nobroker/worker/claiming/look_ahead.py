@@ -10,13 +10,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NoReturn
 
-from django.db import connections
-
 from ... import sql
 from ...models import Job
 from ...sql import Lane
 from ...transitions.gates.intercepting import ClaimResult
 from ..context import Context
+from . import windows
 
 # A poll searches a lane in up to 10 windows of 5,000 jobs.
 WINDOW = 5000
@@ -111,15 +110,11 @@ class LookAhead:
 
     def _next_window(self, lane: Lane) -> tuple[sql.Watermark | None, sql.Watermark | None]:
         """Return the marks between which to look ahead. None is the start or end of the lane."""
-        connection = connections[self._context.alias]
-        dialect = sql.dialect(connection)
         task_gates = set(self._context.paused.controls.task_gates)
         if task_gates != self._searched_for:
             # A task that has been resumed may have jobs in the parts that were searched.
             self._searched.clear()
             self._searched_for = task_gates
-        marks = [self._searched.get(lane)]
-        if dialect.index_keeps_leased:
-            marks.append(self._context.lanes.reader.watermarks[lane])
-        since = max(filter(None, marks), default=None)
-        return since, dialect.mark_ahead(connection, lane, since, WINDOW)
+        alias, claimed = self._context.alias, self._context.lanes.reader.watermarks[lane]
+        since = windows.start(alias, claimed=claimed, searched=self._searched.get(lane))
+        return since, windows.end(alias, lane, since, WINDOW)
