@@ -83,6 +83,7 @@ class ChaosTests(ProcessTestCase):
             f"{len(crashes)} crashed by a job; ended when asked: {ends}; "
             f"{memory} MB at most\n"
             f"tasks       {holds.count:6} times paused, throttled or resumed\n"
+            f"items       {chaos_items.probes_in_outages():6} failed alone in outages\n"
         )
         if connection.vendor != "sqlite":
             self.wait_for(lambda: not other_sessions(), "the end of all sessions")

@@ -113,6 +113,7 @@ class ChaosTests(ProcessTestCase):
         sys.stderr.write(f"{len(self.controls)} keys paused or resized\n")
         sys.stderr.write(f"{self.holds.count} tasks paused, throttled or resumed\n")
         sys.stderr.write(f"{len(self.next_jobs)} jobs were next in a busy queue\n")
+        sys.stderr.write(f"{chaos_items.probes_in_outages()} items failed alone in outages\n")
         violations = dict(history.violations())
         violations.update(history.ignored_controls(self.controls))
         violations.update(history.interleaved())

@@ -10,11 +10,13 @@ from django.test import TransactionTestCase, override_settings
 from django_nobroker import Job, JobTimeout
 from django_nobroker.models import Attempt
 from django_nobroker.worker.claiming.companions import Companions
+from django_nobroker.worker.jobs.claimed import Phase
 from tests.support import DEADLINE
 from tests.support.work import Background, elsewhere, eventually, work, worker
+from tests.support.workbench import Bench
 
 from . import tasks
-from .tasks import ManyCase, calls
+from .tasks import ManyCase, calls, raises
 
 TAGS = ["locks"]
 
@@ -87,6 +89,70 @@ class RunningTests(ManyCase, TransactionTestCase):
         work()
         self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 2)
         self.assertEqual(Attempt.objects.filter(message__contains="JobTimeout").count(), 2)
+
+    def test_calls_are_smaller_after_a_timeout_and_end_after_a_second(self):
+        def behave(items):
+            raise JobTimeout
+
+        self.does(behave)
+        self.put(tasks.large, range(30))
+        for sizes in ([30], [3] * 10, [1] * 30):
+            calls.clear()
+            Job.objects.all().run_now()
+            work(max_jobs=30)
+            self.assertEqual(self.sizes, sizes)
+
+    def test_jobs_of_an_outage_stay_together_on_several_slots(self):
+        self.does(raises(OSError()))
+        self.put(tasks.plain, range(40))
+        work(concurrency=4)
+        together = Job.objects.filter(metadata_text__contains='"outage"').count()
+        self.assertEqual(together, sum(size - 1 for size in self.sizes))
+        self.does(lambda items: None)
+        calls.clear()
+        Job.objects.all().run_now()
+        work(concurrency=4)
+        self.assertCountEqual([item for call in calls for item in call], range(40))
+        self.assertEqual(self.rows("state", "attempts"), [("done", 2)] * 40)
+
+    def test_probe_counts_as_the_start_of_its_call(self):
+        self.does(raises(OSError()))
+        self.put(tasks.plain, "abc")
+        work()
+        Job.objects.filter(metadata_text__contains='"outage"').run_now()
+        bench = Bench()
+        [call] = bench.claimer.claim()
+        bench.context.handlers.tasks.assign(call)
+        self.assertTrue(bench.claimed_jobs.call_for(call).is_probe)
+        self.assertIsNot(call.phase, Phase.WAITING)
+        [probe] = bench.claimed_jobs.withdraw()
+        self.assertEqual((len(probe.carried), bench.claimed_jobs.unfinished), (2, 0))
+
+    def test_probe_has_a_session_of_its_own(self):
+        def behave(items):
+            with connection.cursor() as cursor:
+                cursor.execute("CREATE TEMPORARY TABLE staging (n int)")
+            if items[1:]:
+                raise OSError
+
+        self.does(behave)
+        self.put(tasks.plain, "ab")
+        with mock.patch.dict(connection.settings_dict, CONN_MAX_AGE=600):
+            work()
+        self.assertEqual(self.rows("state"), ["done", "ready"])
+
+    def test_stop_during_a_probe_releases_the_rest(self):
+        self.does(raises(OSError()))
+        jobs = self.put(tasks.plain, "abcd")
+        work()
+        may_end = self.hold()
+        calls.clear()
+        self.jobs(*jobs[1:]).run_now()
+        with Background(worker(burst=False)) as running:
+            eventually(lambda: calls)
+            running.worker.stop()
+            may_end.set()
+        self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 3 + [("done", 2)])
 
     def test_time_limit_interrupts_a_sync_function(self):
         def query(items):

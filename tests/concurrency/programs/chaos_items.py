@@ -10,8 +10,12 @@ from types import SimpleNamespace
 from django.db import transaction
 
 from django_nobroker import Job, many, task
+from django_nobroker.models import Attempt
 
 from . import chaos_jobs, gated, scene
+
+# An outage fails a call, its probe, and the probe of the next attempt.
+FAILURES_IN_OUTAGE = 3
 
 
 def each(items, run):
@@ -21,6 +25,10 @@ def each(items, run):
             scene.mark("mixed", str(item["id"]))
     if any(item.get("is_poison") for item in items):
         raise chaos_jobs.Meant("always")
+    for name in {item["outage"] for item in items if "outage" in item}:
+        scene.mark(name)
+        if len(scene.path(name).read_text().split()) <= FAILURES_IN_OUTAGE:
+            raise chaos_jobs.Meant("outage")
     time.sleep(0.05)
     for item in reversed(items):
         try:
@@ -46,6 +54,8 @@ def each_gated(items):
     jobs = Job.objects.in_bulk([item["id"] for item in items])
     for item in items:
         is_ok = gated.attempt(item["id"], jobs[item["id"]].leased_at.timestamp(), "current")
+        if time.time() % 3 < 0.6:
+            raise ConnectionError("outage")
         yield item, item["id"] if is_ok else ValueError("bad luck")
 
 
@@ -69,17 +79,28 @@ def enqueue(chosen, items):
         columns = {"payload_text": json.dumps({"kwargs": {"items": item | {"id": pk}}})}
         if "tenant" in item:
             columns["metadata_text"] = json.dumps({"tenant": item["tenant"]})
+        if "outage" in item:
+            # Enough for the outage and for kills.
+            columns["max_attempts"] = 50
         Job.objects.filter(pk=pk).update(**columns)
     return ids
 
 
 def enqueue_some(rng):
-    """Enqueue the items of two tenants, perhaps with a bad one."""
+    """Enqueue the items of two tenants, perhaps with a bad one, and perhaps during an outage."""
     chosen, queue = rng.choice([(plain, "tasks"), (atomic, "atomic")])
     items = [{"tenant": rng.randrange(2)} for _ in range(rng.choice((3, 30)))]
     if rng.random() < 0.3:
         items[-1] |= rng.choice([{"fails": "always"}, {"is_poison": True}])
+    elif rng.random() < 0.5:
+        outage = {"outage": f"outage-{rng.getrandbits(64)}"}
+        items = [item | outage for item in items]
     return enqueue(chosen.using(queue_name=queue), items)
+
+
+def probes_in_outages():
+    """Return how many calls of one item an outage has failed."""
+    return Attempt.objects.filter(message__endswith=": outage").count()
 
 
 def with_wrong_results():
