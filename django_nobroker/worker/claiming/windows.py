@@ -1,7 +1,6 @@
 """Searches a lane in windows, for jobs that no index tells apart from the others.
 
-A window has a bounded number of due jobs, so no statement reads a whole backlog. Each begins behind
-the part that has been searched.
+A window has a bounded number of due jobs, so no statement reads a whole backlog.
 """
 
 from __future__ import annotations
