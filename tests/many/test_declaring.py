@@ -2,16 +2,21 @@
 
 import functools
 from datetime import timedelta
+from io import StringIO
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import mock
 from uuid import UUID
 
 from django.core.checks import run_checks
+from django.core.management import CommandError, call_command
 from django.test import TestCase, override_settings
 from django.utils import timezone
 
 from django_nobroker import Job, Limit, QueueError, Rate, Reject, Unique, many, task
-from django_nobroker.tasks import FRAMEWORK
+from django_nobroker.tasks import FRAMEWORK, forwarding
 from django_nobroker.tasks.framework import InvalidTask
-from django_nobroker.testing import run_due
+from django_nobroker.testing import advance, run_due
 from tests.support.rows import alter
 
 from . import tasks
@@ -63,6 +68,55 @@ class RefusalTests(TestCase):
     def test_check_names_a_queue_with_one_attempt(self):
         found = [one.msg for one in run_checks() if one.id == "nobroker.W091"]
         self.assertTrue([text for text in found if "tests.many.tasks.plain " in text])
+
+    def test_check_names_a_gate_that_admits_one_job_at_a_time(self):
+        cases = [
+            ({"limit": Limit(1)}, True),
+            ({"ordered": "index"}, True),
+            ({"limit": Limit(2)}, False),
+            ({"limit": Limit(1, key="{items}")}, False),
+            ({"ordered": "{items}"}, False),
+        ]
+        for gates, is_named in cases:
+            with self.subTest(gates), self.settings(NOBROKER={"GATES": gates}):
+                self.assertEqual(self.is_said_to_run_one_by_one(), is_named)
+
+    @override_settings(NOBROKER={"GATES": {"limit": Limit(1)}})
+    def test_check_leaves_out_a_forwarded_task(self):
+        with mock.patch.object(forwarding, "targets", return_value={"default": "celery"}):
+            self.assertFalse(self.is_said_to_run_one_by_one())
+
+    def is_said_to_run_one_by_one(self):
+        found = [message.msg for message in run_checks() if message.id == "nobroker.W092"]
+        return "tests.many.tasks.plain " in str(found)
+
+
+class CommandTests(ManyCase, TestCase):
+    def say(self, *args):
+        output = StringIO()
+        call_command("nobroker", *map(str, args), stdout=output, stderr=output)
+        return output.getvalue()
+
+    def enqueue_file(self, task, name, text):
+        path = Path(self.enterContext(TemporaryDirectory())) / name
+        path.write_text(text)
+        self.say("enqueue", "--task", task.module_path, "--file", path)
+
+    def test_throttle_warns_if_it_makes_calls_smaller(self):
+        throttle = "throttle", "--task", tasks.plain.module_path
+        self.assertIn("at most 2 items instead of 10", self.say(*throttle, 2))
+        self.assertNotIn("@many", self.say(*throttle, 10))
+
+    def test_rows_of_a_file_are_items(self):
+        self.enqueue_file(tasks.of_rows, "stock.csv", "sku,count\nA,4\n")
+        self.enqueue_file(tasks.of_rows, "stock.jsonl", '{"sku": "B"}\n{"rows": {"sku": "C"}}\n')
+        run_due(raise_errors=True)
+        self.assertEqual(calls, [[{"sku": "A", "count": 4}, {"sku": "B"}, {"sku": "C"}]])
+
+    def test_misspelt_column_does_not_turn_ids_into_dictionaries(self):
+        for chosen in (tasks.plain, tasks.typed):
+            with self.assertRaises(CommandError):
+                self.enqueue_file(chosen, "ids.csv", "pk\n1\n")
 
 
 class ItemTests(ManyCase, TestCase):
@@ -116,6 +170,12 @@ class WaitTests(ManyCase, TestCase):
         for number, options in enumerate(choices):
             [job] = self.put(tasks.waits.using(**options), [number])
             self.assertFalse(job.waits_for_companions, options)
+
+    def test_run_due_skips_it_after_a_short_advance(self):
+        self.put(tasks.waits, [1])
+        advance(0.001)
+        run_due(raise_errors=True)
+        self.assertEqual(calls, [[1]])
 
     def test_run_due_skips_it_but_no_other_delay(self):
         self.put(tasks.waits, [1, 2, 2])
