@@ -89,6 +89,14 @@ class KeepInStepTests(GuideTestCase):
         self.wait_for(lambda: self.states("last_error LIKE %s", ["TypeError%"]))
         self.assertIn("OK", self.manage("test", "shop"))
 
+    def test_products_with_uuid_keys_reach_the_index(self):
+        key = "    id = models.UUIDField(primary_key=True, default=uuid.uuid4)\n    name ="
+        models = "import uuid" + MODELS.replace("    name =", key)
+        self.start("keep-in-step", files=FILES | {"shop.models": models})
+        self.work(f"{HEAD}Product.objects.create(name='Kettle', price=20)\nreindex_all()")
+        _, documents = json.loads((self.root / "index").read_text().splitlines()[-1])
+        self.assertEqual([*documents.values()], [{"name": "Kettle", "price": 20}])
+
     def test_sync_now_wakes_a_retry_and_a_deleted_account_has_no_schedule(self):
         self.start_with([3600])
         (self.root / "down").touch()
