@@ -361,8 +361,13 @@ class History:
 
     def counted_starts(self, runs):
         """Leave out the retries that a program without gates may have scheduled."""
-        last_by = {}
+        last_by, leases = {}, set()
         for run in runs:
+            is_atomic = self.jobs[run.job].task == chaos_items.gated_atomic.module_path
+            if is_atomic and (run.job, run.leased) in leases:
+                # After another item's failure, a rolled-back call is repeated in the same attempt.
+                continue
+            leases.add((run.job, run.leased))
             by, last_by[run.job] = last_by.get(run.job), run.by
             if by is None or (by == "current" and not self.jobs[run.job].lease_losses):
                 yield run.leased
