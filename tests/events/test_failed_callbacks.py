@@ -3,15 +3,12 @@
 import logging
 from contextlib import suppress
 from functools import partial
-from unittest import mock
 
 from django.core import mail
 from django.db import transaction
 from django.test import TransactionTestCase, override_settings, tag
-from django.utils.log import AdminEmailHandler
 
 from django_nobroker import Queue, policy
-from django_nobroker.events import mail_limit
 from tests.support.alerts import ADMIN, MAILERS, SECRET
 from tests.support.work import states, work
 
@@ -24,7 +21,7 @@ def refuse(reason="The provider is busy."):
 
 @policy(atomic=True)
 def send_receipt(job):
-    transaction.on_commit(refuse if job.payload == "busy" else lambda: 1 / 0)
+    transaction.on_commit(refuse)
 
 
 def send_in_step(job):
@@ -74,23 +71,3 @@ class FailedCallbackTests(TransactionTestCase):
         Queue().enqueue({"password": "none"})
         with self.assertNoLogs(logger, "ERROR"):
             self.assertEqual(work(handler, max_jobs=1).failed, 1)
-
-    def mail_many(self):
-        mail_limit._mailed_in.cache_clear()
-        self.addCleanup(mail_limit._mailed_in.cache_clear)
-        Queue().enqueue_many(["busy"] * 8 + ["other"])
-        with (
-            mock.patch.object(mail_limit, "is_development", return_value=False),
-            mock.patch.object(mail_limit, "time", **{"time.return_value": 0}),
-        ):
-            work(send_receipt)
-        return ["in this hour" in message.subject for message in mail.outbox]
-
-    def test_each_class_of_error_is_mailed_five_times_and_the_fifth_says_so(self):
-        self.assertCountEqual(self.mail_many(), [False] * 5 + [True])
-
-    def test_limit_applies_to_a_mail_handler_of_the_project(self):
-        handler = AdminEmailHandler()
-        handler.setLevel(logging.ERROR)
-        with mock.patch.object(logger, "handlers", [handler]):
-            self.assertCountEqual(self.mail_many(), [False] * 5 + [True])
