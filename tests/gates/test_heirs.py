@@ -4,7 +4,7 @@ from django.contrib.auth.models import Group
 from django.db.models import Q
 from django.test import TestCase
 
-from django_nobroker import Job, Unique
+from django_nobroker import Job, Unique, send
 from tests.support.preparing import also_prepared
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -48,6 +48,27 @@ class HeirTests(GatesMixin, TestCase):
                 self.run_later("b")
                 self.finish("mail")
                 self.lease()
+
+    def test_heir_that_is_removed_at_once_leaves_the_work_and_the_dependants_to_the_next(self):
+        *_, last = self.merge("abc")
+        self.queue.enqueue("mail", after=last)
+        admit()
+        about("a").delete()
+        about("b").delete()
+        self.run_later("c")
+        self.finish("mail")
+
+    def test_heir_gets_the_priority_the_time_and_the_messages_of_the_other_duplicates(self):
+        unique = Unique(key="statement")
+        self.queue.enqueue("a", subject="a", unique=unique, delay=HOUR)
+        self.queue.enqueue("b", subject="b", unique=unique, delay=9 * HOUR)
+        last = self.queue.enqueue("c", subject="c", unique=unique, delay=HOUR, priority=7)
+        send(last, "approval", "yes")
+        admit()
+        about("a").cancel()
+        elapse(HOUR)
+        [heir] = self.lease("b")
+        self.assertEqual((heir.priority, heir.steps.get().value), (7, '"yes"'))
 
     def test_debounced_call_takes_the_place_of_the_last(self):
         self.merge("bca", debounce=HOUR)
