@@ -1,0 +1,18 @@
+from django.db import migrations
+
+import django_nobroker.db.fields
+from django_nobroker.sql.migrating import RepeatableMigration
+
+
+class Migration(RepeatableMigration):
+    dependencies = [("nobroker", "0029_schedule_metadata")]
+
+    operations = [
+        migrations.AddField(
+            model_name="schedule",
+            name="job_subject",
+            field=django_nobroker.db.fields.KeyField(
+                blank=True, db_column="subject", max_length=190, null=True
+            ),
+        ),
+    ]
