@@ -11,6 +11,7 @@ urlpatterns = [
     path("signup/", views.SignUpView.as_view(), name="signup"),
     path("login/", auth.LoginView.as_view(), name="login"),
     path("logout/", auth.LogoutView.as_view(), name="logout"),
+    path("leave/", views.leave, name="leave"),
     path("orders/", views.OrderList.as_view(), name="orders"),
     path("orders/<int:pk>/", views.OrderDetail.as_view(), name="order"),
     path("uploads/", imports.create, name="upload-create"),
