@@ -16,9 +16,11 @@ TUTORIAL = "docs/tutorial/first-job.md"
 PROGRAMS = {
     f"docs/how-to/{name}.md"
     for name in (
+        "erase-a-user",
         "heavy-jobs",
         "imports-and-exports",
         "keep-in-step",
+        "notify-users",
         "slow-apis",
         "tenants",
         "webhooks",
