@@ -27,6 +27,9 @@ class SecretTests(TestCase):
         self.assertNotIn(SECRET, text)
         self.assertNotIn(SECRET.encode().hex(), text)
 
+    def link_to_key(self, job_page, listing):
+        return re.search(rf"{listing}[0-9a-f]+/", job_page)[0]
+
     def test_stored_key_is_that_of_earlier_releases(self):
         self.assertEqual(Ticket.objects.get(job=self.job.id).gate, self.gate)
 
@@ -45,9 +48,33 @@ class SecretTests(TestCase):
         page = self.client.get(reverse("admin:nobroker_job_change", args=[self.job.id])).text
         self.assert_hidden(page)
         listing = reverse("admin:nobroker_job_gates")
-        link = re.search(rf"{listing}[0-9a-f]+/", page)[0]
+        link = self.link_to_key(page, listing)
         self.assert_hidden(self.client.post(link, {"action": "pause"}, follow=True).text)
         self.assertEqual(KeyControl.objects.exclude(paused_until=None).get().gate, self.gate)
         self.assert_hidden(self.client.get(listing).text)
         self.assert_hidden(self.client.get(reverse("admin:index")).text)
         self.assertNotContains(self.client.get(listing, {"q": SECRET[:4]}), link)
+
+
+class RepeatedSecretTests(SecretTests):
+    """The key repeats a password, which only the job's other argument gives away."""
+
+    def setUp(self):
+        payloads = [
+            {"dsn": f"scott/{one}@orcl", "password": one} for one in ("0" * 16, SECRET, SECRET)
+        ]
+        *_, self.job = Queue().enqueue_many(payloads, limit=Limit(1, key="db:{dsn}"))
+        self.gate = f"limit:db:scott/{SECRET}@orcl"
+        admit()
+
+    def link_to_key(self, job_page, listing):
+        rows = self.client.get(listing).context["rows"]
+        [gate] = [row["gate"] for row in rows if row["gate"].waiters]
+        return f"{listing}{gate.slug}/"
+
+    def test_editor_refuses_to_change_the_password(self):
+        self.client.force_login(User.objects.create_superuser("root"))
+        url = reverse("admin:nobroker_job_payload", args=[self.job.id])
+        payload = '{"dsn": "scott/replaced-one@orcl", "password": "replaced-one"}'
+        data = {"payload": payload, "seen": self.client.get(url).context["edit"].seen, "save": ""}
+        self.assertContains(self.client.post(url, data), "is repeated in the key of a gate")
