@@ -111,7 +111,8 @@ class StoredRowsTests(Quiet, TransactionTestCase):
 
         self.upgrade_from(PREVIOUS, "previous")
         self.addCleanup(previous.calls.clear)
-        self.assertEqual(Schedule.objects.get().task, previous.note.module_path)
+        schedule = Schedule.objects.get()
+        self.assertEqual((schedule.task, schedule.jitter), (previous.note.module_path, 600))
 
         # The stored keys are those that this release derives.
         previous.limited.enqueue("third", token="sk_live_0123456789")
@@ -142,3 +143,8 @@ class StoredRowsTests(Quiet, TransactionTestCase):
             advance(seconds)
             run_due()
         self.assertCountEqual(previous.calls, ["third", "rested", "after the cancelled"])
+
+        # The jobs of a failed call are marked to run alone.
+        previous.calls.clear()
+        run_due("items", skip_delays=True)
+        self.assertCountEqual(previous.calls, [["first"], ["second"]])

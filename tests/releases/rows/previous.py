@@ -1,6 +1,20 @@
 """Writes unfinished work of each feature that has rows of its own, with the last release's API."""
 
-from django_nobroker import Batch, Job, Limit, Queue, Rate, Snooze, Unique, schedule, send, task
+from datetime import UTC, datetime, timedelta
+
+from django_nobroker import (
+    Batch,
+    Job,
+    Limit,
+    Queue,
+    Rate,
+    Snooze,
+    Unique,
+    many,
+    schedule,
+    send,
+    task,
+)
 from django_nobroker import transitions as operate
 from django_nobroker.testing import run_due
 
@@ -28,6 +42,14 @@ def debounced(text):
 @task(queue_name="features")
 def held():
     calls.append("held")
+
+
+@task(queue_name="items")
+@many(10, wait=60)
+def index(items):
+    if is_writing:
+        raise ConnectionError
+    calls.append(items)
 
 
 @task(queue_name="features", takes_context=True)
@@ -64,12 +86,15 @@ def write():
     result = resumable.enqueue()
     held.enqueue()
     operate.pause_task("default", held)
-    schedule("nightly", note, args=["nightly"], every=365 * 24 * 3600)
+    schedule("nightly", note, args=["nightly"], every=365 * 24 * 3600, jitter=600)
     note.using(queue_name="resting").enqueue("rested")
     Queue("resting").pause(7200)
     parent = Queue("parents").enqueue("cancelled while it runs")
     note.using(queue_name="clean-ups", after_ended=parent).enqueue("after the cancelled")
     Queue("parents").lease(visibility_timeout=7200)
     Job.objects.filter(pk=parent.pk).cancel()
+    index.enqueue_many([(["first"], {}), (["second"], {})])
+    run_due("items")
+    Job.objects.filter(queue="items").reschedule(datetime.now(UTC) + timedelta(days=30))
     run_due("features")
     send(result, "approval", "approved")
