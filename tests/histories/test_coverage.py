@@ -36,6 +36,7 @@ CALLS_LEFT_OUT = {
     "nobroker adopt": "needs a second environment",
     "nobroker ukue": "moves jobs to and from files, where the ledger can't follow them",
     "nobroker schedules": "periodic jobs also read the time of day from the standard library",
+    "JobQuerySet.update": "can write any column, which the ledger can't follow",
     "Queue.lease_one": "calls lease()",
     "Queue.enqueue_on_commit": "is an enqueue after the commit, and returns no job to follow",
 }

@@ -45,7 +45,8 @@ class RerunTests(TestCase):
         run_due(handler=lambda job: None)
         with CaptureQueriesContext(connection) as sent:
             self.assertEqual(Job.objects.all().rerun(), len(payloads))
-        return sum('"metadata"' in one["sql"].replace("`", '"') for one in sent)
+        statements = [one["sql"].replace("`", '"') for one in sent]
+        return sum('"metadata"' in text for text in statements if not text.startswith("UPDATE"))
 
     def test_small_jobs_are_read_together(self):
         self.assertEqual(self.rerun(range(30)), self.rerun(range(2)))
