@@ -20,10 +20,12 @@ from django_nobroker import (
     Unique,
     Worker,
     WorkerStats,
+    aforget,
     aschedule,
     asend,
     async_wait,
     aunschedule,
+    forget,
     schedule,
     send,
     transitions,
@@ -31,7 +33,14 @@ from django_nobroker import (
     wait,
 )
 from django_nobroker.admin import RelatedJobsMixin
-from django_nobroker.testing import JobAssertions, advance, enqueued, run_due, run_interrupted
+from django_nobroker.testing import (
+    JobAssertions,
+    advance,
+    enqueue_periodic,
+    enqueued,
+    run_due,
+    run_interrupted,
+)
 
 from .tasks import add, book, fetch, import_rows, record, remind, reusable, send_welcome, sync
 
@@ -155,6 +164,8 @@ def everyday_calls(user: User, job: Job) -> None:
     schedule("digest:1", send_welcome, args=[1], cron="0 7 * * *", timezone="Europe/Berlin")
     schedule("sync", queue="sync", payload={"all": True}, every=timedelta(hours=1))
     assert_type(unschedule("sync"), bool)
+    schedule("digest:2", send_welcome, args=[2], every=60, subject=user)
+    assert_type(forget(user), tuple[int, dict[str, int]])
     result = add.using(timeout=600).enqueue(1)
     queue = Queue("emails")
     queue.enqueue("a", timeout=timedelta(minutes=1))
@@ -169,6 +180,7 @@ def everyday_calls(user: User, job: Job) -> None:
 async def everyday_calls_from_async_code(user: User, job: Job) -> None:
     await aschedule("digest:1", "sample.tasks.send_welcome", kwargs={"pk": 1}, every=60)
     assert_type(await aunschedule("digest:1"), bool)
+    assert_type(await aforget("customer:7"), tuple[int, dict[str, int]])
     await job.aset_progress(1)
     assert_type(await Job.objects.filter(subject__in=[user]).areschedule(timezone.now()), int)
 
@@ -192,4 +204,5 @@ class WelcomeTests(JobAssertions, TestCase):
         assert_type(run_due(ignore_rates=True, skip_delays=True, time_out=True), WorkerStats)
         advance(timedelta(days=3))
         advance(60, using="default")
+        assert_type(enqueue_periodic("digest:1", at=timezone.now()), list[Job])
         assert_type(run_interrupted("emails", record), WorkerStats)
