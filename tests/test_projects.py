@@ -2,8 +2,9 @@
 
 import tempfile
 from importlib.util import find_spec
-from unittest import skipUnless
+from unittest import skipIf, skipUnless
 
+import django
 from django.test import SimpleTestCase, tag
 
 from django_nobroker.tasks import SUPPORTED
@@ -22,6 +23,7 @@ class ProjectTests(SimpleTestCase):
         self.run_project("cachalot")
 
     @skipUnless(find_spec("cacheops"), "needs django-cacheops")
+    @skipIf(django.VERSION >= (6, 2), "django-cacheops 7.2 can't be imported")
     @tag("smoke")
     def test_cacheops_caches_none_of_our_tables(self):
         self.run_project("cacheops")

@@ -223,8 +223,8 @@ class Endings(Quiet):
         self.assertIn("in it", fresh(group).failed_attempts.get().traceback)
 
     @override_settings(NOBROKER=LATE_RETRIES)
-    def test_system_exit_in_a_handler_is_retried(self):
-        job = Queue(max_attempts=2).enqueue("exit 0")
+    def test_exit_with_an_error_in_a_handler_is_retried(self):
+        job = Queue(max_attempts=2).enqueue("exit 3")
         work(self.handler)
         self.assertEqual((fresh(job).state, fresh(job).attempts), ("ready", 1))
 
