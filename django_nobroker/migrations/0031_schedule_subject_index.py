@@ -6,7 +6,7 @@ from django_nobroker.sql.migrating import AddIndexOnline, RepeatableMigration
 class Migration(RepeatableMigration):
     atomic = False
 
-    dependencies = [("nobroker", "0030_schedule_subject")]
+    dependencies = [("nobroker", "0030_subjects_and_weights")]
 
     operations = [
         AddIndexOnline(

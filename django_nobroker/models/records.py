@@ -125,6 +125,8 @@ class WorkerProcess(PinnedModel):
     pid = models.BigIntegerField(db_default=0)
     # Comma-separated names and patterns: `*` matches any characters, and a leading `!` excludes.
     queues = RawTextField()
+    # The weights of the included entries, such as "3:1", if it has any.
+    weights = RawTextField(null=True, blank=True)
     concurrency = models.IntegerField(db_default=1)
     # The number of running jobs at its last heartbeat.
     running = models.IntegerField(db_default=0)
@@ -160,6 +162,15 @@ class WorkerProcess(PinnedModel):
     def served(self) -> QueueFilter:
         """The queues that it serves."""
         return QueueFilter.parse(self.queues)
+
+    @property
+    def included(self) -> list[str]:
+        """The entries that it serves as they were given, such as `urgent:3`."""
+        entries = self.served.include
+        if not self.weights:
+            return [*entries]
+        pairs = zip(entries, self.weights.split(":"), strict=False)
+        return [f"{entry}:{weight}" for entry, weight in pairs]
 
     @property
     def is_stopping(self) -> bool:

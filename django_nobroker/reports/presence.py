@@ -31,7 +31,9 @@ class Presence:
     @cached_property
     def _up(self) -> list[WorkerProcess]:
         workers = WorkerProcess.objects.using(self.alias).up()
-        return list(workers.only("queues", "heartbeat_at", "versions").annotate(now=Now()))
+        return list(
+            workers.only("queues", "weights", "heartbeat_at", "versions").annotate(now=Now())
+        )
 
     @property
     def identities(self) -> list[str]:
@@ -73,6 +75,8 @@ class Presence:
 
     def served_before(self, queue: str, others: Collection[str]) -> list[str]:
         """Return the `others` that come before a queue, provided that one does at every worker."""
+        if any(worker.weights for worker in self._serving(queue)):
+            return []
         earlier = [
             {
                 name

@@ -27,4 +27,5 @@ def display(row: dict[str, Any]) -> dict[str, Any]:
     state = {"up": "online", "gone": "offline"}.get(row["state"], row["state"])
     if row["stopping"]:
         state = "stopping"
-    return {"state": state, "jobs": row["holds"], "heartbeat": row["heard_at"]}
+    queues = f"{row['queues']} ({row['weights']})" if row["weights"] else row["queues"]
+    return {"state": state, "queues": queues, "jobs": row["holds"], "heartbeat": row["heard_at"]}

@@ -15,4 +15,9 @@ class Migration(RepeatableMigration):
                 blank=True, db_column="subject", max_length=190, null=True
             ),
         ),
+        migrations.AddField(
+            model_name="workerprocess",
+            name="weights",
+            field=django_nobroker.db.fields.RawTextField(blank=True, null=True),
+        ),
     ]
