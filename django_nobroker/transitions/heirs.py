@@ -1,13 +1,15 @@
 """Lets a duplicate take the place of a waiting survivor that is removed by its subject.
 
 A survivor stands for the calls of all its duplicates, and those of other subjects are still wanted.
-One of them, the *heir*, becomes their survivor in the same transaction.
+One of them, the *heir*, becomes their survivor in the same transaction. The next round gives it
+what waits for those duplicates. What waits for the removed job itself is cancelled as usual.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from django.db import connections
@@ -17,8 +19,7 @@ from .. import sql
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from ..values.chunks import chunked
 from . import duplicates
-from .gates import members
-from .unwanted import IS_MARKED
+from .unwanted import IS_MARKED, mark
 
 
 class Succession(NamedTuple):
@@ -37,30 +38,50 @@ def find(removed: JobQuerySet, locked: list[int]) -> list[Succession]:
     connection = connections[removed.db]
     dialect = sql.dialect(connection)
     dialect.take_write_lock(connection)
-    tickets = Ticket.objects.using(removed.db).filter(kind=Ticket.Kind.UNIQUE)
-    if not (keys := dict(tickets.filter(job__in=locked).values_list("job", "gate"))):
+    if not (keys := _keys(removed.db, locked)):
         return []
     # A job that is running, or has checkpoints, has done work that a duplicate would repeat.
     has_checkpoints = Q(Exists(Step.objects.filter(job=OuterRef("pk"))), started_at__isnull=False)
     idle = removed.filter(~has_checkpoints, state=State.READY, leased_at=None)
     columns = "state", "gated", "priority", "available_at", "expires_at"
     survivors = {job.pk: job for job in dialect.with_ids(idle, [*keys]).only(*columns)}
-    sharing = tickets.filter(gate__in={keys[pk] for pk in survivors}).values_list("job", flat=True)
-    merged = defaultdict(list)
-    wanted = _wanted_duplicates(removed, sorted(set(sharing) - {None, *survivors}))
-    for pk, survivor in sorted(duplicates.survivors(removed.db, wanted).items()):
-        merged[survivor].append(pk)
-    return [_succession(job, merged[pk]) for pk, job in survivors.items() if merged[pk]]
+    merged = _duplicates(removed.db, {pk: keys[pk] for pk in survivors}, but=removed)
+    return [_succession(survivors[pk], wanted) for pk, wanted in merged.items()]
 
 
-def _wanted_duplicates(removed: JobQuerySet, ids: list[int]) -> set[int]:
-    dialect = sql.dialect(connections[removed.db])
-    merged = Job.objects.using(removed.db).filter(~IS_MARKED, merged_into__isnull=False)
+def release(alias: str, ids: list[int]) -> None:
+    """Mark the duplicates of done jobs that will run again. Their calls have had their run."""
+    merged = Job.objects.using(alias).filter(merged_into__isnull=False)
+    served = sorted(chain(*_duplicates(alias, _keys(alias, ids)).values()))
+    for chunk in chunked(served, duplicates.CHUNK):
+        sql.dialect(connections[alias]).change_locked(
+            merged, chunk, partial(mark, merged), reads_other_jobs=False
+        )
+
+
+def _keys(alias: str, ids: list[int]) -> dict[int, str]:
+    tickets = Ticket.objects.using(alias).filter(kind=Ticket.Kind.UNIQUE, job__in=ids)
+    return dict(tickets.values_list("job", "gate"))
+
+
+def _duplicates(
+    alias: str, keys: dict[int, str], but: JobQuerySet | None = None
+) -> dict[int, list[int]]:
+    """Return the sorted IDs of the wanted duplicates of each job with a key that has any."""
+    dialect = sql.dialect(connections[alias])
+    tickets = Ticket.objects.using(alias).filter(kind=Ticket.Kind.UNIQUE, gate__in={*keys.values()})
+    sharing = set(tickets.values_list("job", flat=True)) - {None, *keys}
+    merged = Job.objects.using(alias).filter(~IS_MARKED, merged_into__isnull=False)
     wanted: set[int] = set()
-    for chunk in chunked(ids, duplicates.CHUNK):
+    for chunk in chunked(sorted(sharing), duplicates.CHUNK):
         wanted.update(dialect.with_ids(merged, chunk).values_list("pk", flat=True))
-        wanted.difference_update(dialect.with_ids(removed, chunk).values_list("pk", flat=True))
-    return wanted
+        if but is not None:
+            wanted.difference_update(dialect.with_ids(but, chunk).values_list("pk", flat=True))
+    found = defaultdict(list)
+    for pk, survivor in sorted(duplicates.survivors(alias, wanted).items()):
+        if survivor in keys:
+            found[survivor].append(pk)
+    return found
 
 
 def _succession(survivor: Job, wanted: list[int]) -> Succession:
@@ -70,7 +91,7 @@ def _succession(survivor: Job, wanted: list[int]) -> Succession:
 
 
 def prepare(alias: str, succession: Succession) -> None:
-    """Give an heir the survivor's terms, duplicates and dependants. The caller then restores it."""
+    """Give an heir the survivor's terms and duplicates. The caller then restores it."""
     survivor, heir, others = succession
     dialect = sql.dialect(connections[alias])
     merged = Job.objects.using(alias).filter(merged_into__isnull=False)
@@ -87,4 +108,3 @@ def prepare(alias: str, succession: Succession) -> None:
     )
     for chunk in chunked(others, duplicates.CHUNK):
         update(chunk, merged_into=heir)
-    members.hand_over(alias, survivor.pk, heir)

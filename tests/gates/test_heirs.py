@@ -1,10 +1,13 @@
 """If a survivor is removed by its subject, the calls of other subjects still have their run."""
 
+from functools import partial
+from itertools import product
+
 from django.contrib.auth.models import Group
 from django.db.models import Q
 from django.test import TestCase
 
-from django_nobroker import Job, Unique, send
+from django_nobroker import Job, Unique, forget, send
 from tests.support.preparing import also_prepared
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -57,6 +60,52 @@ class HeirTests(GatesMixin, TestCase):
         about("b").delete()
         self.run_later("c")
         self.finish("mail")
+
+    def test_only_the_dependants_of_other_subjects_follow_the_heir(self):
+        removals = about("a").cancel, about("a").delete, partial(forget, "a")
+        for remove, is_merged in product(removals, (False, True)):
+            with self.subTest(remove=remove, is_merged=is_merged):
+                unique, jobs = Unique(key="statement"), []
+                for name in "aabc":
+                    jobs.append(self.queue.enqueue(name, subject=name, unique=unique, delay=HOUR))
+                    if is_merged:
+                        admit()
+                    self.queue.enqueue(f"mail {name}", after=jobs[-1])
+                admit()
+                remove()
+                self.run_later("b")
+                self.finish("mail b", "mail c")
+                self.lease()
+
+    def test_dependant_follows_its_call_through_several_debounced_jobs(self):
+        unique = Unique(key="statement", debounce=HOUR)
+        for name in "baa":
+            job = self.queue.enqueue(name, subject=name, unique=unique)
+            self.queue.enqueue(f"mail {name}", after=job)
+            admit()
+        about("a").delete()
+        self.run_later("b")
+        self.finish("mail b")
+        self.lease()
+
+    def test_duplicate_is_no_heir_if_a_cancellation_has_selected_it(self):
+        for wanted, cancel in (
+            ([], lambda job: self.queue.cancel(id=job.id)),
+            ([], lambda job: about("b").delayed().cancel()),
+            (["b"], lambda job: about("b").filter(priority=5).cancel()),
+            (["b"], lambda job: about("b").exclude(pk=job.pk).cancel()),
+        ):
+            cancel(self.merge("ab")[1])
+            about("a").cancel()
+            self.run_later(*wanted)
+
+    def test_call_that_has_had_its_run_is_no_heir(self):
+        survivor, _ = self.merge("ab")
+        self.run_later("a")
+        admit()
+        rows(survivor).rerun()
+        about("a").cancel()
+        self.run_later()
 
     def test_heir_gets_the_priority_the_time_and_the_messages_of_the_other_duplicates(self):
         unique = Unique(key="statement")
