@@ -57,7 +57,9 @@ def checks_of(model):
 def combine(apps, schema_editor):
     if schema_editor.connection.vendor != "postgresql":
         return
-    schema_editor.execute(FUNCTION)
+    # Not through the editor: django-multitenant's splits a statement at each semicolon.
+    with schema_editor.connection.cursor() as cursor:
+        cursor.execute(FUNCTION)
     # Every role that writes jobs calls it, and the default privileges may have been revoked.
     schema_editor.execute(f"GRANT EXECUTE ON FUNCTION {NAME}({PARAMETERS}) TO PUBLIC")
     names = [NAME, *(check.name for check in checks_of(apps.get_model("nobroker", "Job")))]

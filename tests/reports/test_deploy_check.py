@@ -9,7 +9,7 @@ from django.db import connection
 from django.db.migrations.loader import MigrationLoader
 from django.test import TestCase
 
-from django_nobroker import Batch, Job, Limit, Queue, schedule, tasks
+from django_nobroker import Batch, Job, Limit, Queue, forget, schedule, tasks
 from django_nobroker.models import Schedule
 from django_nobroker.reports import deploy_check
 from django_nobroker.tasks import SUPPORTED
@@ -70,14 +70,18 @@ class CheckTests(TestCase):
 
         with Batch(subject="clinic.appointment:1") as batch:
             Queue().enqueue(1, batch=batch)
+        schedule("reminder", queue="default", every=60, subject="clinic.appointment:1")
         recipe = {}
         block = page("docs/how-to/jobs-of-a-model.md").of("python")[-1]
         exec(block.text.replace("clinic.booking", "auth.group"), recipe)
-        state = MigrationLoader(None).project_state(("nobroker", "0013_batches"))
+        state = MigrationLoader(None).project_state(
+            ("nobroker", "0029_owners_subjects_and_weights")
+        )
         recipe["rename_subjects"](state.apps, mock.Mock(connection=connection))
         self.assertNotIn("Warning", said()[0])
         self.assertEqual(Job.objects.filter(subject=Group(pk=1)).count(), 1)
         self.assertEqual([found.id for found in Batch.about(Group(pk=1))], [batch.id])
+        self.assertEqual(forget(Group(pk=1))[1]["nobroker.Schedule"], 1)
 
     def test_missing_tasks_fail_the_check(self):
         for _ in range(3):

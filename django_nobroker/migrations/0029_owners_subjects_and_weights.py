@@ -15,4 +15,16 @@ class Migration(RepeatableMigration):
                 blank=True, db_column="metadata", null=True
             ),
         ),
+        migrations.AddField(
+            model_name="schedule",
+            name="job_subject",
+            field=django_nobroker.db.fields.KeyField(
+                blank=True, db_column="subject", max_length=190, null=True
+            ),
+        ),
+        migrations.AddField(
+            model_name="workerprocess",
+            name="weights",
+            field=django_nobroker.db.fields.RawTextField(blank=True, null=True),
+        ),
     ]

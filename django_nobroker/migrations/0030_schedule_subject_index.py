@@ -6,7 +6,7 @@ from django_nobroker.sql.migrating import AddIndexOnline, RepeatableMigration
 class Migration(RepeatableMigration):
     atomic = False
 
-    dependencies = [("nobroker", "0030_subjects_and_weights")]
+    dependencies = [("nobroker", "0029_owners_subjects_and_weights")]
 
     operations = [
         AddIndexOnline(
