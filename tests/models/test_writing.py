@@ -96,7 +96,7 @@ class DeleteTests(Quiet, TestCase):
         Queue().enqueue(1)
         running, found = Queue().lease_one(), list(operate.chunks(Job.objects.using("default")))
         Job.objects.update(gated=True)
-        with mock.patch.object(operate, "chunks", return_value=iter(found)):
+        with mock.patch.object(operate, "chunks", lambda jobs: iter(found)):
             transitions.cancel(Job.objects.filter(pk=running.pk))
         self.assertEqual(Ticket.objects.filter(gate=reservations.RUNNING).count(), 1)
 

@@ -37,6 +37,7 @@ from django_nobroker.tasks.framework import task
 from django_nobroker.testing import run_due, run_interrupted
 from tests.gates.base import admit
 from tests.support.admin.users import staff
+from tests.support.statements import execute
 from tests.support.steps import IMMEDIATE, MessageTestCase, aapprove, nobroker
 from tests.support.work import fresh, states
 
@@ -530,7 +531,7 @@ class UndeliveredTests(MessageTestCase):
 
     def test_rows_are_cleared_and_later_deleted_even_without_a_job(self):
         self.send(self.waiting(), "approval", "secret")
-        transitions.delete(Job.objects.all())
+        execute("DELETE FROM nobroker_job")
         self.run_due()
         self.assertEqual((Message.objects.get().value, Step.objects.count()), (None, 0))
         Message.objects.update(delivered_at=Ahead(-7200))
