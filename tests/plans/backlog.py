@@ -3,6 +3,7 @@
 from datetime import timedelta
 from unittest import mock
 
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from django_nobroker import Batch, Job, Limit, Queue, Rate, Unique, send
@@ -110,7 +111,9 @@ class Backlog:
 
     def work(self):
         # These holders have gone unclaimed, so a search for idle keys finds them.
-        Job.objects.due().filter(gated=True).update(available_at=Ahead(-60), progress_at=None)
+        # Django's own update(), because only the package's statements are measured.
+        holders = Job.objects.due().filter(gated=True)
+        QuerySet.update(holders, available_at=Ahead(-60), progress_at=None)
         for queue in (*QUEUES, "unreliable", "messages", "pair", "batch"):
             bench = Bench(queues=[queue], concurrency=5)
             bench.context.admitter.note_gates()
