@@ -1,8 +1,8 @@
-"""The queue pages: backlog, throughput, obstacles, and pause/resume."""
+"""The ModelAdmin of the pages in `queue_pages`, which also pauses and resumes queues."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from django.contrib import admin, messages
@@ -16,15 +16,11 @@ from django.utils.translation import gettext as _
 
 from .. import conf, transitions
 from ..exceptions import QueueError
-from ..models import KEY_LENGTH, KeyControl, QueueControl
-from ..reports import formatting, health
-from ..reports.access import may
-from ..reports.statistics import activity, periods, stats
+from ..models import KEY_LENGTH, QueueControl
+from ..reports import formatting
 from . import control_forms, databases, staleness
 from .activity import journal
 from .base import BaseAdmin, choose_again
-from .display.queue_rows import QueueRow, charted
-from .findings import rows
 
 
 @admin.register(QueueControl)
@@ -59,18 +55,10 @@ class QueueControlAdmin(BaseAdmin):
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Show all queues."""
+        from . import queue_pages
+
         self.check_access(request)
-        facts = health.Facts(databases.current(), depth=health.Depth.QUEUE_LIST)
-        queues = facts.queues()
-        keys = (self.address("gates", model="job"), _("Keys and batches"))
-        context = {
-            "title": _("Queues"),
-            "rows": [QueueRow(one) for one in queues],
-            **rows.context(self, request, health.find(facts)),
-            # A site without KeyAdmin has no other link to them.
-            "tools": [] if self.admin_site.is_registered(KeyControl) else [keys],
-        }
-        return self._show(request, "queues", context | (extra_context or {}))
+        return queue_pages.list_view(self, request, extra_context or {})
 
     def change_view(
         self,
@@ -80,25 +68,12 @@ class QueueControlAdmin(BaseAdmin):
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
         """Show one queue, with what was done in it in the last hour and the last day."""
+        from . import queue_pages
+
         if request.method == "POST":
             raise PermissionDenied
         self.check_access(request)
-        name = self._named(object_id)
-        alias = databases.current()
-        facts = health.Facts(alias, depth=health.Depth.QUEUE_PAGE)
-        found = [one for one in facts.queues() if one.queue == name]
-        queue = found[0] if found else stats.QueueOverview(name)
-        hour = queue.hour or activity.of_queue(alias, name, periods.HOUR)
-        day = activity.of_queue(alias, name, periods.DAY_IN_QUARTER_HOURS)
-        context = {
-            "title": _("Queue %(name)s") % {"name": name},
-            "original": QueueControl(queue=name),
-            "row": QueueRow(queue),
-            **rows.context(self, request, health.find(facts, name)),
-            "is_known": bool(found),
-            "periods": [charted(_("Last hour"), hour), charted(_("Last 24 hours"), day)],
-        }
-        return self._show(request, "queue", context | (extra_context or {}))
+        return queue_pages.detail_view(self, request, self._named(object_id), extra_context or {})
 
     def pause_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         """Pause a queue, or change the end of its pause."""
@@ -136,16 +111,6 @@ class QueueControlAdmin(BaseAdmin):
         if "from_list" in request.POST:
             return redirect(self.address("changelist"))
         return redirect(self.address("change", quote(name)))
-
-    def _show(
-        self, request: HttpRequest, template: str, context: Mapping[str, Any]
-    ) -> HttpResponse:
-        given = {
-            "may_pause": may(request, "pause_queue"),
-            "as_of": formatting.as_of_now(),
-            "recent_minutes": stats.RECENT_MINUTES,
-        }
-        return self.render(request, template, {**given, **context})
 
 
 def _pause(request: HttpRequest, name: str) -> str:

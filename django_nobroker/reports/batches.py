@@ -14,6 +14,7 @@ from django.utils.translation import gettext, gettext_lazy
 from ..models import UNFINISHED, BatchProgress, BatchRecord, Job, State, Ticket
 from ..models.batches import count_members
 from ..models.conditions import PerRow
+from ..models.job import job_subquery
 from ..models.tickets import BATCH_PREFIX
 from ..output.texts import JobTexts
 from ..transitions.dependants import BATCH_CANCELLED
@@ -80,6 +81,16 @@ def cancelled(alias: str, ids: Collection[str]) -> set[str]:
         gate__in=[BATCH_PREFIX + pk for pk in ids], state__in=Ticket.DEPENDANT_STATES
     )
     gates = waiting.filter(PerRow(reasons)).values_list("gate", flat=True).distinct()
+    return {gate.removeprefix(BATCH_PREFIX) for gate in gates}
+
+
+def awaited(alias: str, ids: Collection[str]) -> set[str]:
+    """Return those of these batches that have an unfinished dependant."""
+    waiting = Ticket.objects.using(alias).filter(
+        gate__in=[BATCH_PREFIX + pk for pk in ids], state__in=Ticket.DEPENDANT_STATES
+    )
+    unfinished = waiting.alias(now=job_subquery("state")).filter(now__in=UNFINISHED)
+    gates = unfinished.values_list("gate", flat=True).distinct()
     return {gate.removeprefix(BATCH_PREFIX) for gate in gates}
 
 

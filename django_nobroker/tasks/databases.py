@@ -21,6 +21,11 @@ def job_databases() -> list[str]:
     return aliases
 
 
+def backends_name_databases() -> bool:
+    """Return whether there may be several job databases, without asking the routers."""
+    return bool(_by_backend())
+
+
 def default_database() -> str:
     """Return the database of tasks that use the default backend."""
     return _by_backend().get("default", sql.database())

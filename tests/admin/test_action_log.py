@@ -37,9 +37,10 @@ class ActionLogTests(AskingMixin, TestCase):
         self.assertContains(page, "and 2 more")
         self.assertContains(page, reverse("admin:nobroker_queuecontrol_change", args=["emails"]))
         each = self.client.get(f"{LOG}?{retried['line'].query}")
-        self.assertEqual(len(each.context["rows"]), 5)
+        self.assertEqual(len(each.context["rows"]), 2)
         for job in jobs:
-            self.assertContains(each, reverse("admin:nobroker_job_change", args=[job.pk]))
+            url = reverse("admin:nobroker_job_change", args=[job.pk])
+            self.assertNotEqual(url in page.text, url in each.text)
         self.assertContains(each, "Before: Dead")
 
     def test_deleted_job_has_no_link(self):

@@ -299,7 +299,7 @@ class SearchTests(CauseCase):
     @tag("exhaustive")
     def test_confirmation_says_that_a_search_was_limited(self):
         jobs = died_of(*["down"] * 9)
-        for query, most in (("q=down", 4), ("queue=emails", 6)):
+        for query, most in (("q=down", 4), ("task=", 6)):
             with self.subTest(query):
                 url = f"{LETTERS}?{query}"
                 self.assertContains(self.client.get(url), "Retry the jobs found…")

@@ -61,8 +61,8 @@ class ExportTests(TestCase):
     @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
     def test_export_is_incomplete_if_its_filter_covered_only_the_newest_jobs(self):
         dead(3)
-        self.assertEqual(self.exported_list("queue=emails"), (2, False))
-        self.assertEqual(self.exported_list("queue=emails&depth=all"), (3, True))
+        self.assertEqual(self.exported_list("task="), (2, False))
+        self.assertEqual(self.exported_list("task=&depth=all"), (3, True))
 
     def test_wrapped_errors_are_exported_and_masked(self):
         jobs = [bury(wrapped, "402 for canary", payload={"password": "canary"})]

@@ -19,7 +19,7 @@ from tests.support.failures import bury, wrapped
 
 
 def figures(page):
-    return {tab.name: tab.figure for tab in page.context["nobroker_bar"].states if tab.total}
+    return {tab.name: tab.total.text for tab in page.context["nobroker_bar"].states if tab.total}
 
 
 class BarTests(PageTestCase):

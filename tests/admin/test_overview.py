@@ -72,7 +72,7 @@ class FindingTests(PageTestCase):
         add_worker()
         WorkerProcess.objects.update(heartbeat_at=Ahead(-7200), quiet_until=None)
         page = self.client.get(URL)
-        self.assertRegex(page.text, "The last one was seen at .*, 2 h")
+        self.assertContains(page, "No worker is online.")
         self.assertNotContains(page, "No problems found.")
 
     def test_healthy_site_has_no_findings(self):
@@ -167,8 +167,7 @@ class FindingTests(PageTestCase):
         bury(wrapped, "other")
         count_attempts("shop.pay", failed=9)
         page = self.client.get(reverse("admin:nobroker_job_task", args=["shop.pay"]))
-        url = re.search('Failed attempts</dt><dd><a href="(.*?)"', page.text)[1]
-        self.assertEqual(self.listed(self.client.get(html.unescape(url))), {job.pk})
+        self.assertEqual(self.listed(self.click(page, "Stored jobs that have failed")), {job.pk})
 
     def test_failing_task_with_only_dead_jobs_has_one_row_that_opens_them(self):
         fail_jobs("shop.pay", count=4)
@@ -187,9 +186,11 @@ class FindingTests(PageTestCase):
         fail_jobs("shop.pay", count=1, dead=False)
         page = self.client.get(URL)
         [row] = page.context["findings"]
-        self.assertEqual([button.label for button in row.buttons], ["Pause task"])
+        self.assertEqual(
+            [button.label for button in row.buttons], ["Pause task", "Open dead letters"]
+        )
         self.assertContains(page, 'class="button">Pause task', count=1)
-        self.assertContains(self.click(page, "4 jobs died"), "4 dead letters.")
+        self.assertContains(self.click(page, "Open dead letters"), "4 dead letters.")
 
     def test_failing_task_does_not_name_dead_letters_that_are_hidden(self):
         fail_jobs("shop.pay")
@@ -323,7 +324,7 @@ class FindingTests(PageTestCase):
             Minute.objects.create(queue=queue, minute=start, done=10, failed=3, dead=1)
         for period in ("hour", "day", EVIL):
             page = self.client.get(URL, {"period": period})
-            self.assertRegex(page.text, 'failed_before=[^>]*: dead 2, retried 4, done 20"')
+            self.assertRegex(page.text, "failed_before=[^>]*><rect.*?: dead 2, retried 4, done 20<")
 
 
 class OnlyOrders(JobAdmin):

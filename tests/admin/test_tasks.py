@@ -43,7 +43,7 @@ class TaskPageTests(TestCase):
     def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
-        with self.assertNumQueries(13 + BAR_QUERIES):
+        with self.assertNumQueries(16 + BAR_QUERIES):
             self.assertContains(self.client.get(LIST), f'href="{PAGE}"')
         counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Dead 1"
         self.assertIn(counts, text(self.client.get(PAGE)))
@@ -101,7 +101,7 @@ class TaskPageTests(TestCase):
         for ago in range(5):
             finished("dead", ago=ago)
         page = self.client.get(PAGE)
-        self.assertIn("Running 0 Dead 3+", text(page))
+        self.assertIn("Running 0 Dead 2+", text(page))
         self.assertIn("Dead 5 ", text(self.client.get(PAGE + page.context["url_of_all"])))
 
     @mock.patch.object(TaskTotal, "MOST", 1)
@@ -128,7 +128,7 @@ class TaskPageTests(TestCase):
             with self.settings(NOBROKER={"QUEUES": {one: {"HANDLER": TASK} for one in queues}}):
                 [row] = self.client.get(LIST).context["rows"]
                 ready = row["jobs"][0]
-                listed = self.client.get(f"{reverse(ready.page)}?{ready.query}").context["cl"]
+                listed = self.client.get(ready.number.url).context["cl"]
             self.assertEqual(ready.text, str(len(queues)))
             self.assertCountEqual(listed.result_list, jobs[: len(queues)])
 

@@ -152,7 +152,8 @@ class TruthTests(Case):
         Minute.objects.create(queue="default", minute=minute, done=14, failed=16)
         overview = self.client.get(f"{JOBS}overview/")
         self.assertIn("16 failed attempts", text(overview))
-        listing = self.click(overview, "6 of 6 jobs failed")
+        self.assertIn("6 of 6 jobs failed", text(overview))
+        listing = self.click(overview, "Show the jobs")
         self.assertEqual(self.listed(listing), {job.pk for job in jobs[:6]})
         question = self.submit(listing, "cancel", select_across=1)
         with mock.patch.object(operate, "CHUNK", 4), mock.patch.object(operations, "STEP", 0):

@@ -68,5 +68,5 @@ class WorkerTests(TestCase):
     def test_query_count_does_not_grow_with_workers(self):
         for number in range(30):
             self.add(f"w{number}")
-        with self.assertNumQueries(8 + BAR_QUERIES):
+        with self.assertNumQueries(9 + BAR_QUERIES):
             self.listed()

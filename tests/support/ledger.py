@@ -6,9 +6,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest import SkipTest
 
+from django.contrib import admin
 from django.core.management import call_command
 from django.db import connections
 from django.test import override_settings
+from django.urls import path as route
 
 from django_nobroker.tasks import SUPPORTED
 from tests.settings import sqlite
@@ -46,6 +48,8 @@ class LedgerMixin:
         cls.addClassCleanup(shutil.rmtree, cls.folder)
         cls.enterClassContext(sqlite_alias(cls, "ledger", cls.folder / "ledger.sqlite3"))
         cls.enterClassContext(override_settings(TASKS=TASKS))
+        # The admin's URLs depend on TASKS.
+        cls.enterClassContext(override_settings(ROOT_URLCONF=(route("admin/", admin.site.urls),)))
         call_command("migrate", database="ledger", verbosity=0, skip_checks=True)
         super().setUpClass()
 

@@ -52,10 +52,9 @@ COLUMNS = (
 
 @dataclass(slots=True)
 class Line:
-    """One action by one user. `newest` and `oldest` are LogEntry ids."""
+    """One action by one user. `oldest` is a LogEntry id."""
 
     entry: LogEntry
-    newest: int
     oldest: int
     since: datetime
     objects: list[LogEntry]
@@ -78,8 +77,10 @@ class Line:
 
     @property
     def query(self) -> str:
-        """The query string that lists its entries individually."""
-        return urlencode({"each": "yes", "before": self.newest + 1})
+        """The query string that lists the entries of `others` individually."""
+        oldest = {} if self.has_more else {"oldest": self.oldest}
+        user = {"user": self.entry.user_id}
+        return urlencode({"each": "yes", "before": self.objects[-1].pk, **oldest, **user})
 
     def merge(self, entry: LogEntry) -> bool:
         """Return whether an older entry belongs to the same action, and count it if it does."""
@@ -106,9 +107,12 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
         for alias in job_databases()[1:]:
             entries = entries.exclude(object_id__startswith=databases.prefix(alias))
     before = whole_number_in(request.GET.get("before", ""))
+    oldest = whole_number_in(request.GET.get("oldest", ""))
     user = _user_id(request.GET.get("user", ""))
     if before is not None:
         entries = entries.filter(pk__lt=before)
+    if oldest is not None:
+        entries = entries.filter(pk__gte=oldest)
     if user is not None:
         entries = entries.filter(user=user)
     read = list(entries.only(*COLUMNS)[:MOST_READ])
@@ -118,7 +122,7 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     if len(read) == MOST_READ and shown == lines:
         shown[-1].has_more = True
     has_older = len(lines) > len(shown) or len(read) == MOST_READ
-    kept = {"each": "yes" if is_each else None, "user": user}
+    kept = {"each": "yes" if is_each else None, "oldest": oldest, "user": user}
     older = {**kept, "before": shown[-1].oldest} if has_older else {}
     context = {
         "title": _("Activity log"),
@@ -147,7 +151,7 @@ def _lines(entries: Iterable[LogEntry], *, is_each: bool) -> Iterator[Line]:
             continue
         if line is not None:
             yield line
-        line = Line(entry, entry.pk, entry.pk, entry.action_time, [entry])
+        line = Line(entry, entry.pk, entry.action_time, [entry])
     if line is not None:
         yield line
 

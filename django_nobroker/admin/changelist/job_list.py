@@ -150,7 +150,9 @@ class JobList(ChangeList):
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Job]) -> Any:
         # Ignore the ordering in the URL: no index supports it.
         ordering = list(self.model_admin.get_ordering(request))
-        if ordering == ["-id"] and (self._word or self._is_about_one_thing()):
+        if ordering == ["-id"] and (
+            self._word or self._is_about_one_thing() or self._is_in_lanes()
+        ):
             # Sort the matches. With "-id", the planner may read all newer jobs to reach them.
             return [(F("id") + 0).desc()]
         return ordering
@@ -253,6 +255,11 @@ class JobList(ChangeList):
         """Return whether a filter selects the jobs of one subject, batch or dependency."""
         related = (spec for spec in self._filters() if isinstance(spec, filters.BySubject))
         return any(spec.value() is not None for spec in related)
+
+    def _is_in_lanes(self) -> bool:
+        """Return whether an index selects the jobs of one queue."""
+        queues = (spec for spec in self._filters() if isinstance(spec, filters.ByQueue))
+        return any(spec.value() is not None and spec.by_index for spec in queues)
 
     def _needs_scan(self) -> bool:
         """Return whether an active filter has no index and needs a scan."""

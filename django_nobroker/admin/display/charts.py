@@ -138,7 +138,7 @@ def _chart(
         values = [(one.name, one.values[place]) for one in series]
         words = [f"{name} {format_value(value)}" for name, value in values if value is not None]
         text = f"{label}: {', '.join(words) or '–'}"
-        tooltips.append(_column(place, text, urls[place] if urls else ""))
+        tooltips.append(_column(place, label, text, urls[place] if urls else ""))
     rules = ((HEIGHT * part // parts,) for part in range(parts))
     drawing = format_html(
         '<svg class="nobroker-chart" role="{}" viewBox="0 0 {} {}" preserveAspectRatio="none">'
@@ -177,13 +177,15 @@ def _ticks(starts: Sequence[datetime]) -> list[tuple[str, str]]:
     return [(f"{at / len(times):.1%}", date_format(times[at], form)) for at in places]
 
 
-def _column(place: int, text: str, url: str) -> SafeString:
+def _column(place: int, label: str, text: str, url: str) -> SafeString:
     """Return the area that shows a tooltip, as a link if there is a URL."""
     rect = '<rect x="{}" width="{}" height="{}"><title>{}</title></rect>'
     area = format_html(rect, place * STEP, STEP, HEIGHT, text)
     # No tab stops: the table below the charts has the same links.
     link = '<a href="{}" aria-label="{}" tabindex="-1">{}</a>'
-    return format_html(link, url, text, area) if url else area
+    # The link doesn't promise the tooltip's numbers, because jobs may have been deleted.
+    name = _("Stored jobs from %s") % label
+    return format_html(link, url, name, area) if url else area
 
 
 def _bars(

@@ -165,8 +165,9 @@ def _rest_box(pages: BaseAdmin, node: Rest) -> Box:
     else:
         key, name = owner.summary.id, "batch" if node.direction == UP else "after"
     url = f"{pages.address('changelist', model='job')}?{urlencode({name: key})}"
+    link = cells.link(url, _("List all"))
     title = _("%s more") % formatting.number(node.count, or_more=node.is_cut)
-    return Box(f"{name}-{key}", title, url, _("Not shown here"), look="rest")
+    return Box(f"{name}-{key}", title, "", _("Not shown here"), link, look="rest")
 
 
 def batch_url(pages: BaseAdmin, pk: str) -> str:

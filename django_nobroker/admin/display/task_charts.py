@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from django.utils import timezone
 from django.utils.formats import date_format
+from django.utils.html import format_html_join
 from django.utils.translation import gettext as _
 
 from ...reports.formatting import duration, number
@@ -50,12 +51,14 @@ def charted(intervals: Sequence[Interval]) -> dict[str, Any]:
 
 def _cells(interval: Interval) -> list[str]:
     counts = interval.counts
+    links = ((interval.done_url, _("Done")), (interval.failed_url, _("Failed")))
     return [
-        cells.link(interval.done_url, number(counts.done)),
-        cells.link(interval.failed_url, number(counts.failed)),
+        number(counts.done),
+        number(counts.failed),
         number(counts.dead),
         duration(counts.run_time(50)),
         duration(counts.run_time(95)),
+        format_html_join(" ", "{}", ([cells.link(url, text)] for url, text in links if url)),
     ]
 
 

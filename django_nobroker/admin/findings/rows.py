@@ -16,12 +16,12 @@ from ...models import UNFINISHED, DeadLetter, Job
 from ...reports.access import may
 from ...reports.health import Finding, Kind, Level
 from ...reports.health.findings import MOST_OF_A_KIND
+from ...reports.health.kinds import Target
 from ...reports.jobs.states import Status
-from ...reports.statistics import task_jobs
 from .. import databases
 from ..annotated import ListedJob
 from ..base import BaseAdmin
-from ..changelist import scanning
+from ..changelist.filters import ByTask
 from ..display import cells
 from ..navigation import Bar
 from . import visibility, wording
@@ -72,7 +72,7 @@ def context(
     jobs = _failed_jobs(
         pages, request, [one.job for one in shown if one.job and one.kind.display.shows_error]
     )
-    _count_blocked(request, shown)
+    _count_blocked(bar, shown)
     links = Links(pages)
     rows = []
     for finding in shown:
@@ -93,15 +93,14 @@ def context(
     }
 
 
-def _count_blocked(request: HttpRequest, findings: Sequence[Finding]) -> None:
+def _count_blocked(bar: Bar, findings: Sequence[Finding]) -> None:
     """Count a held task's blocked jobs as its list does, including those at its other gates."""
     held = [one for one in findings if one.task and one.kind.display.target == Status.BLOCKED]
     if not held:
         return
-    counts = task_jobs.count(databases.current(), scanning.scan_limit(request))
-    is_capped = Status.BLOCKED in counts.capped
+    table = bar.table(ByTask, [Status.BLOCKED])
     for one in held:
-        found = counts.tasks[one.task][Status.BLOCKED]
+        found, is_capped, _url = table[one.task, Status.BLOCKED]
         one.figures["jobs"] = max(found, one.figures["jobs"]) if is_capped else found
         one.figures["or_more"] = is_capped
 
@@ -117,7 +116,8 @@ def _letters_of_failing_tasks(findings: Sequence[Finding]) -> dict[str, Finding]
 def _with_letters(failing: Row, dead: Row, *, is_retrying: bool) -> Row:
     """Join the two rows of a task. A pause comes first only while it can save failed jobs."""
     detail = format_html("{}<div>{}</div>", failing.detail, dead.figure)
-    buttons = failing.buttons if is_retrying else [*dead.buttons, *failing.buttons]
+    first, second = (failing, dead) if is_retrying else (dead, failing)
+    buttons = [*first.buttons, *second.buttons]
     return failing._replace(detail=detail, buttons=buttons)
 
 
@@ -134,11 +134,15 @@ def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
     kind, now = one.kind, datetime.now(UTC)
     shows_error = kind.display.shows_error
     words, (name, caption) = wording.words(one, now), _names(one)
-    figure = cells.link(links.figure(one), words.figure)
+    figure = words.figure
     if one.task and kind.about == "queue":
         task = cells.link(links.url("job", "task", one.task), one.task.rpartition(".")[2])
         text = _("{figure}, last {task}") if shows_error else _("{figure}, mostly {task}")
         figure = format_html(text, figure=figure, task=task)
+    buttons = [each for each in links.remedies(one) if each.url and may(request, each.permission)]
+    if (url := links.evidence(one)) and all(url != each.url for each in buttons):
+        text = _("Show the job") if kind.display.target == Target.JOB else _("Show the jobs")
+        figure = format_html("{} · {}", figure, cells.link(url, text))
     if error and words.detail:
         error = format_html("{}<div>{}</div>", error, words.detail)
     calm_style = "scheduled" if kind.level == Level.NOTE else "retrying"
@@ -152,9 +156,7 @@ def _row(links: Links, request: HttpRequest, one: Finding, error: str) -> Row:
         figure=figure,
         detail=error if error and shows_error else words.detail,
         when=wording.when(one, now),
-        buttons=[
-            each for each in links.remedies(one) if each.url and may(request, each.permission)
-        ],
+        buttons=buttons,
     )
 
 
@@ -173,7 +175,7 @@ def _error(links: Links, bar: Bar, one: Finding, job: ListedJob, *, is_retrying:
     """Return the error of a finding's latest job, and say that the others may have other causes."""
     error = cells.error(job)
     if one.kind == Kind.DEAD_LETTERS:
-        # Its figure already links to the causes.
+        # Its button already links to the causes.
         return format_html(_("Latest: {}"), error) if one.figures["jobs"] > 1 else error
     error = format_html(_("Latest: {}"), error)
     if not is_retrying and bar.visible(DeadLetter, "deadletter_groups") is None:

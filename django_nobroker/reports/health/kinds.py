@@ -27,7 +27,7 @@ class Level(StrEnum):
 
 
 class Target(Enum):
-    """Where a finding's figure leads, if not to the jobs in one state."""
+    """Where the link beside a finding's figure leads, if not to the jobs in one state."""
 
     SUBJECT = auto()
     JOB = auto()

@@ -82,10 +82,12 @@ def _backlog(alias: str) -> dict[Status, JobCount]:
     has_failed = Case(When(HAS_FAILED, then=True), default=False)
     due = list(ready.filter(available_at__lte=Now()).values_list(has_failed, flat=True)[: MOST + 1])
     is_cut = len(delayed) == MOST
+    # Their list searches the newest of many delayed jobs, which need not be these.
+    listed = retries.intersection(tried) if is_cut else retries
     return {
         Status.READY: JobCount(due[:MOST].count(False), len(due) > MOST),
         Status.SCHEDULED: JobCount(len(delayed - retries), is_cut),
-        Status.RETRYING: JobCount(len(retries), is_cut or len(tried) == MOST),
+        Status.RETRYING: JobCount(len(listed), is_cut or len(tried) == MOST),
         Status.BLOCKED: _up_to(MOST, ready.filter(BLOCKED_RANGE)),
     }
 

@@ -197,7 +197,6 @@ class QueueOverview:
     queue: str
     waiting: Waiting = field(default_factory=Waiting)
     leased: int = 0
-    dead: int = 0
     control: QueueControl | None = None
     hindrances: Sequence[QueueWaitReason] = ()
     hour: Sequence[Activity] = field(default_factory=list)
@@ -264,24 +263,17 @@ class Snapshot:
         """The last hour of each queue that had any activity."""
         return activity.of_all(self.alias, periods.HOUR)
 
-    def queue(self, name: str, dead: int = 0) -> QueueOverview:
-        """Return one queue. Counting its dead letters is left to the caller."""
+    def queue(self, name: str) -> QueueOverview:
+        """Return one queue."""
         jobs = self.waiting.get(name)
         return QueueOverview(
             name,
             jobs or Waiting(),
-            dead=dead,
             control=self.controls.get(name),
             hindrances=_hindrances(self.presence, name, jobs, self.controls) if jobs else (),
             hour=self.hours.get(name, ()),
             **self.leases.get(name, {}),
         )
-
-    def queues(self) -> list[QueueOverview]:
-        """Return every queue that has settings, recent activity, or jobs that are not done."""
-        dead = sql.by_queue(self.alias, State.DEAD)
-        names = {*self.waiting, *self.leases, *dead, *self.controls, *self.hours, *current().queues}
-        return [self.queue(name, dead.get(name, 0)) for name in sorted(names)]
 
 
 def _leases(alias: str) -> dict[str, dict[str, Any]]:

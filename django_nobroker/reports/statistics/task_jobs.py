@@ -1,58 +1,30 @@
-"""The stored jobs of each task: how many wait, run or are dead, and which took longest.
+"""The stored jobs of each task: which took longest, and which tasks have any.
 
 There is no index on the task column, so only the newest jobs in each state are read.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
 from datetime import datetime
 from heapq import nlargest
-from typing import Any, NamedTuple
+from typing import Any
 
-from django.db.models import Count, Q, Value
+from django.db.models import Q, Value
 
 from ... import conf
 from ...models import Job, JobQuerySet, State, TaskTotal
-from ..jobs.states import CONDITIONS, WAITING, Status, stored_as
+from ..jobs.states import stored_as
 from ..search.selection import select
 
-# The statuses that are counted, by their stored state.
-COUNTED = {
-    State.READY: (Status.READY, Status.SCHEDULED, Status.RETRYING, Status.BLOCKED),
-    State.LEASED: (Status.RUNNING,),
-    State.DEAD: (Status.DEAD,),
-}
 # The newest N jobs are searched for tasks that no worker has counted yet.
 RECENT_JOBS = 1000
-
-
-class JobCounts(NamedTuple):
-    """The number of jobs by task and status, and the statuses for which that is a minimum."""
-
-    tasks: defaultdict[str, Counter[str]]
-    capped: set[Status]
-
-
-def count(alias: str, scan_limit: int | None) -> JobCounts:
-    """Count the jobs of each task and handler, among about `scan_limit` per stored state."""
-    found, settings = JobCounts(defaultdict(Counter), set()), conf.current()
-    for state, statuses in COUNTED.items():
-        if window := Q() if state == State.LEASED else _newest(alias, state, scan_limit):
-            found.capped.update(statuses)
-        jobs: Any = Job.objects.using(alias).filter(stored_as([state]), window)
-        counts = {status.value: Count("pk", filter=CONDITIONS[status]) for status in statuses}
-        for row in jobs.values("task", "queue").annotate(**counts):
-            if name := settings.task_or_handler(row.pop("task"), row.pop("queue")):
-                found.tasks[name].update(row)
-    return found
 
 
 def slowest(
     jobs: JobQuerySet, task: str, since: datetime, scan_limit: int | None, most: int
 ) -> dict[int, float]:
     """Return the seconds from claim to finish of a task's slowest done jobs, by ID."""
-    done = jobs.filter(stored_as([State.DONE]), _newest(jobs.db, State.DONE, scan_limit))
+    done = jobs.filter(stored_as([State.DONE]), _newest_done(jobs.db, scan_limit))
     # Value() leaves out the task's other names, which have figures of their own.
     done = done.filter(Q(task=Value(task)) | Q(task=""), finished_at__gte=since).order_by()
     rows: Any = done.values_list("pk", "task", "queue", "leased_at", "finished_at")
@@ -72,9 +44,8 @@ def known_names(alias: str) -> set[str]:
     return (counted - conf.current().handlers).union(newest) - {"", TaskTotal.OTHERS}
 
 
-def _newest(alias: str, state: str, limit: int | None) -> Q:
-    """Return the condition for about the newest `limit` jobs in a state; empty if that is all."""
-    column = "pk" if state == State.READY else "finished_at"
-    jobs = select(alias, state=WAITING if state == State.READY else state)
-    cutoff = limit and jobs.values_list(column, flat=True)[limit:].first()
-    return Q((f"{column}__gte", cutoff)) if cutoff else Q()
+def _newest_done(alias: str, limit: int | None) -> Q:
+    """Return the condition for about the newest `limit` done jobs; empty if that is all."""
+    jobs = select(alias, state=State.DONE)
+    cutoff = limit and jobs.values_list("finished_at", flat=True)[limit:].first()
+    return Q(finished_at__gte=cutoff) if cutoff else Q()
