@@ -16,6 +16,7 @@ TUTORIAL = "docs/tutorial/first-job.md"
 PROGRAMS = {
     f"docs/how-to/{name}.md"
     for name in (
+        "admin-button",
         "erase-a-user",
         "heavy-jobs",
         "imports-and-exports",
