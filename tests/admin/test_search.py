@@ -234,6 +234,12 @@ class WordTests(SearchCase):
             self.assertContains(self.client.get(JOBS, {"q": text}), f'href="?q={offer}"')
         self.assertNotContains(self.client.get(JOBS, {"q": "send_invoice"}), "Did you mean")
 
+    def test_search_that_would_find_nothing_is_not_offered(self):
+        self.call(503)
+        self.assertContains(self.client.get(JOBS, {"q": "invoice 503"}), "Did you mean")
+        for query in ({"q": "invoice 404"}, {"q": "invoice 503", "state": "running"}):
+            self.assertNotContains(self.client.get(JOBS, query), "Did you mean")
+
     def test_row_says_if_only_its_id_or_an_earlier_error_matched(self):
         job = self.call()
         about = self.call(subject=f"auth.user:{job}")

@@ -271,10 +271,6 @@ class JobList(ChangeList):
         has_own_limits = cause is not None or self.selection.is_grouped
         if self._word:
             self.search = WordSearch(found.db, self._word, sees_secrets(request))
-            self.suggestions = self.search.suggestions(
-                cells.task_or_handler(task, queue)
-                for queue, task, _error in filters.newest_names(request, self.model_admin)
-            )
             found = self._search(request, found, self.search)
         elif not self.model_admin.counts_all or (self._needs_scan() and not has_own_limits):
             found = self._in_scan_window(request, found)
@@ -293,7 +289,7 @@ class JobList(ChangeList):
         near = self._in_scan_window(
             request, found.order_by(*self.model_admin.get_ordering(request))
         )
-        matches, self.coverage = ListSearch(
+        search = ListSearch(
             wanted=wanted,
             most=self._most_searched(),
             until=self.until,
@@ -301,7 +297,12 @@ class JobList(ChangeList):
             with_tracebacks=not self._is_id_search(),
             is_grouped=self.selection.is_grouped,
             has_cause="cause" in self.params,
-        ).run(found, near)
+        )
+        matches, self.coverage = search.run(found, near)
+        if not self.selection.action:
+            names = filters.newest_names(request, self.model_admin)
+            paths = (cells.task_or_handler(task, queue) for queue, task, _error in names)
+            self.suggestions = search.suggestions(paths, found, near)
         self.is_cut |= self.coverage.is_cut
         return found.filter(matches)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django.db.models import Q
@@ -51,6 +52,20 @@ class ListSearch:
             return self._run(jobs, window)
         except text_search.SearchFailed:
             return Q(Among([])), Coverage(has_failed=True)
+
+    def suggestions(
+        self, paths: Iterable[str], jobs: JobQuerySet, window: JobQuerySet
+    ) -> list[str]:
+        """Return the searches with a completed name of a task that find one of these jobs."""
+        if self.has_cause:
+            # Only a sample of the matches could tell whether one has the cause.
+            return []
+
+        def finds_job(text: str) -> bool:
+            search = replace(self, wanted=replace(self.wanted, text=text))
+            return jobs.filter(search.run(jobs, window)[0]).exists()
+
+        return list(filter(finds_job, self.wanted.suggestions(paths)))
 
     def _run(self, jobs: JobQuerySet, window: JobQuerySet) -> tuple[Q, Coverage]:
         wanted = self.wanted
