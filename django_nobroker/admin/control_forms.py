@@ -15,6 +15,9 @@ from django.utils.translation import gettext as _
 from ..exceptions import QueueError
 from ..reports import formatting
 
+# The units in `pause_form.html`, in seconds.
+UNITS = {"s": 1, "min": formatting.MINUTE, "h": formatting.HOUR, "d": formatting.DAY}
+
 
 class Control(NamedTuple):
     """What a user has asked for."""
@@ -50,7 +53,16 @@ def parse(request: HttpRequest, count_action: str) -> Control:
 
 def pause(request: HttpRequest) -> Control:
     """Return the posted pause, or raise ValidationError."""
-    seconds = forms.FloatField(required=False).clean(request.POST.get("seconds"))
+    advice = _("Enter the length of the pause as a number, and choose its unit.")
+    field = forms.FloatField(
+        required="sets_end" in request.POST, error_messages={"required": advice, "invalid": advice}
+    )
+    # The number is in seconds unless the form has a unit.
+    length = field.clean(request.POST.get("seconds"))
+    unit = UNITS.get(request.POST.get("unit", "s"))
+    if unit is None:
+        raise ValidationError(advice)
+    seconds = None if length is None else length * unit
     return Control("pause", request.user.get_username(), seconds)
 
 

@@ -36,7 +36,7 @@ def correct(
     """Replace the payload of a ready or dead job; with `retry`, let it run now.
 
     `restart` deletes the job's checkpoints and messages, which may stem from the old payload.
-    `timeout` replaces its own time limit.
+    `timeout` replaces its own time limit, and 0 removes it.
 
     Returns False, and changes nothing, if the row has changed since this instance was read: by
     another person, or by a worker that leased it. `witness` is called in the same transaction.
@@ -56,6 +56,8 @@ def correct(
                 return False
             if timeout is not None:
                 system = {**row.system_metadata, TIMEOUT: timeout}
+                if not timeout:
+                    del system[TIMEOUT]
                 jobs.update(metadata_text=metadata.encode(row.metadata, system))
             if restart:
                 logs.before_restart(alias, [job.pk])

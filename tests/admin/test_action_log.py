@@ -33,7 +33,7 @@ class ActionLogTests(AskingMixin, TestCase):
         paused, retried = page.context["rows"]
         self.assertEqual((str(paused["user"]), retried["line"].count), ("root", 5))
         self.assertContains(page, "Paused.")
-        self.assertContains(page, '<td class="nobroker-error">Retry</td>', html=True)
+        self.assertContains(page, '<td class="nobroker-error">Retry (queue emails)</td>', html=True)
         self.assertContains(page, "and 2 more")
         self.assertContains(page, reverse("admin:nobroker_queuecontrol_change", args=["emails"]))
         each = self.client.get(f"{LOG}?{retried['line'].query}")

@@ -32,9 +32,10 @@ class CancelledSubjectTests(Quiet, PageTestCase):
 
     def test_retry_all_leaves_it_out_and_says_so(self):
         question = self.press(self.client.get(CAUSES), 'value="retry"')
-        self.assertContains(question, NOTE)
+        self.assertIn(NOTE, question.context["caution"])
         self.confirm(question)
         self.assertEqual(states(*self.jobs), ["ready", "dead"])
+        self.assertContains(self.press(self.client.get(CAUSES), 'value="retry"'), NOTE)
 
     def test_retry_of_its_batch_leaves_it_out_and_says_so(self):
         url = reverse("admin:nobroker_batchrecord_act", args=[self.batch.id, "retry"])

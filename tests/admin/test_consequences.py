@@ -8,7 +8,7 @@ from unittest import mock
 from django.contrib.admin.models import LogEntry
 from django.test import override_settings, tag
 
-from django_nobroker import Batch, Job, Limit, Queue
+from django_nobroker import Batch, Job, Limit, Queue, transitions
 from django_nobroker.admin.changelist import filters
 from tests.gates.base import admit
 from tests.support.admin_pages import JOBS, LETTERS, PageTestCase
@@ -91,6 +91,16 @@ class ResultTests(ActionCase):
         Job.objects.all().cancel()
         said = "1 job is ready again. 2 jobs are scheduled. 1 job is waiting at its gates."
         self.assertContains(self.confirm(self.ask(JOBS, "retry", *jobs)), said)
+
+    def test_retry_does_not_call_a_job_of_a_paused_task_ready(self):
+        first, second, other = self.dead(), self.dead(), self.dead()
+        Job.objects.exclude(pk=other.pk).update(task=add.module_path)
+        transitions.pause_task("default", add)
+        said = "is waiting, because its task is paused or throttled."
+        page = self.press(self.client.get(f"{JOBS}{first.pk}/change/"), "/do/retry/")
+        self.assertContains(page, f"(add) {said}")
+        answer = self.confirm(self.ask(JOBS, "retry", second, other))
+        self.assertContains(answer, f"1 job is ready again. 1 job {said}")
 
     def test_retried_job_is_not_called_dead_while_no_worker_runs(self):
         letter, said = self.dead(), "wait for this dead job"

@@ -128,6 +128,7 @@ class CsvTests(TestCase):
             **expected,
         )
         expected |= {"arguments": 'a=7, b="Zoë"', "created_at": "2026-01-31 03:00:00", "result": ""}
+        expected["time_zone"] = "Europe/Berlin"
         rows = self.rows()
         self.assertEqual([int(row["id"]) for row in rows], [jobs[1].pk, jobs[0].pk])
         self.assertEqual({name: rows[0][name] for name in expected}, expected)
@@ -138,7 +139,7 @@ class CsvTests(TestCase):
         dead(1, last_error="550; user unknown")
         self.assertContains(self.download(), ',"550; user unknown",')
 
-    def test_last_column_has_the_state_that_the_list_shows(self):
+    def test_status_column_has_the_state_that_the_list_shows(self):
         failed = Queue().enqueue(1)
         Queue().nack(Queue().lease_one(), delay=3600)
         for options in ({"after": failed}, {"delay": 3600}, {}):
@@ -146,8 +147,8 @@ class CsvTests(TestCase):
         rows = self.rows(reverse("admin:nobroker_job_changelist"))
         self.assertEqual({row["state"] for row in rows}, {"ready"})
         self.assertEqual(
-            [row.popitem() for row in rows],
-            [("status", name) for name in ("ready", "scheduled", "blocked", "retrying")],
+            [row["status"] for row in rows],
+            ["ready", "scheduled", "blocked", "retrying"],
         )
 
     def test_admin_without_the_json_export_refuses_csv_too(self):

@@ -49,13 +49,22 @@ class PayloadEditingTests(TestCase):
 
     def test_own_time_limit_is_shown_previewed_and_changed(self):
         alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
-        self.assertContains(self.client.get(page(self.job, "payload")), 'value="30" required')
+        self.assertContains(self.client.get(page(self.job, "payload")), 'value="30">')
         self.assertContains(self.post(self.form(), timeout="600"), "New time limit: 600 s.")
         self.assertEqual(fresh(self.job).timeout, 30)
         self.post(self.form(), timeout="600", retry="yes")
         job = fresh(self.job)
         self.assertEqual((job.state, job.timeout, job.metadata), ("ready", 600, {"tenant": 7}))
         self.assertIn("Its time limit is 10", LogEntry.objects.get().change_message)
+
+    def test_own_time_limit_is_removed_by_an_empty_field(self):
+        alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
+        self.post(self.form(), save="yes")
+        self.assertEqual(fresh(self.job).timeout, 30)
+        self.assertContains(self.post(self.form(), timeout=""), "own time limit is removed")
+        self.assertContains(self.post(self.form(), timeout="", save="yes"), "limit was removed.")
+        self.assertEqual(fresh(self.job).metadata_text, '{"tenant":7}')
+        self.assertNotContains(self.post(self.form(), timeout=""), "own time limit is removed")
 
     def test_key_that_a_task_would_not_receive_is_refused(self):
         alter(self.job, task="shop.tasks.send", payload_text='{"args": [], "kwargs": {}}')

@@ -12,8 +12,8 @@ from django.contrib.contenttypes.models import ContentType
 from django.db import connection, transaction
 from django.test import Client, TestCase, TransactionTestCase, tag
 
-from django_nobroker import Batch, Job, Limit, Queue, schedule, transitions
-from django_nobroker.models import KeyControl, QueueControl, Schedule, Step
+from django_nobroker import Batch, Job, Limit, Queue, Unique, schedule, transitions
+from django_nobroker.models import KeyControl, QueueControl, Schedule, Step, Ticket
 from tests.gates.base import admit
 from tests.support.admin.users import staff
 from tests.support.admin.walking import clicks, every_url, stop_one
@@ -57,14 +57,25 @@ class SecretTests(Site, TestCase):
         self.viewer = Client()
         self.viewer.force_login(staff("view_job"))
 
+    def gates(self, name):
+        key = f"{name}:{{note}}"
+        # A job can't have both.
+        other = {"ordered": key} if name == "small" else {"unique": Unique(key=key)}
+        return {"limit": Limit(1, key=key), **other}
+
     def repeating(self, name, padding=""):
         payload = {"password": PASSWORD, "note": f"use {PASSWORD}", "text": padding}
         names = {"job_id": f"{name}/{PASSWORD}", "subject": f"user {PASSWORD}"}
-        job = self.dead(payload, **names)
+        job = self.dead(payload, **names, **self.gates(name))
         text = json.dumps({"note": PASSWORD})
         alter(job, metadata_text=text, result=text, progress_note=PASSWORD)
         Step.objects.create(job=job, name=f"try {PASSWORD}", kind="message", value=text)
         return job
+
+    def key_urls(self):
+        """Return the pages of all keys, by the names that the list shows."""
+        rows = self.viewer.get(f"{JOBS}gates/").context["rows"]
+        return {f"{JOBS}gates/{row['gate'].slug}/" for row in rows}
 
     def edit(self, job):
         url = f"{JOBS}{job.pk}/payload/"
@@ -77,6 +88,8 @@ class SecretTests(Site, TestCase):
             with self.subTest(url):
                 page = self.viewer.get(url)
                 self.assertNotIn(PASSWORD, page.text)
+                # The URL of a key has its name in hexadecimal.
+                self.assertNotIn(PASSWORD.encode().hex(), page.text)
                 for click in clicks(page) if url in (JOBS, LETTERS) else ():
                     question = self.viewer.post(click.url, click.data)
                     [download] = clicks(question)
@@ -86,7 +99,13 @@ class SecretTests(Site, TestCase):
 
     def test_repeated_password_is_on_no_page_before_or_after_an_edit(self):
         jobs = [self.job, self.repeating("small"), self.repeating("large", "x " * 20_000)]
-        urls = {url for job in jobs for url in self.urls(job)}
+        # A dead job holds no slot, so its keys are listed only while another job waits there.
+        for name in ("small", "large"):
+            Queue("mail").enqueue(jobs[1].payload, **self.gates(name))
+        admit()
+        urls = {url for job in jobs for url in self.urls(job)} | self.key_urls()
+        kinds = Ticket.objects.filter(gate__contains=PASSWORD).values_list("kind", flat=True)
+        self.assertEqual(len(set(kinds)), 3)
         self.assert_hidden(urls)
         for job in jobs:
             self.client.post(f"{JOBS}{job.pk}/do/priority/", {"priority": 1})

@@ -214,6 +214,49 @@ class FormTests(TestCase):
                 self.assertFalse(Schedule.objects.filter(pk="a_40").exists())
         self.assertEqual(LogEntry.objects.count(), 3)
 
+    def test_confirmation_of_a_deletion_says_that_a_waiting_job_still_runs(self):
+        self.enterContext(self.settings(DATABASE_ROUTERS=[]))
+        add("other")
+        add()
+        periodic.run_now(ALIAS, "sync")
+        ticked = {"action": "delete_selected", "_selected_action": ["sync", "other"]}
+        delete = reverse("admin:nobroker_schedule_delete", args=["sync"])
+        for question in (self.client.get(delete), self.client.post(LIST, ticked)):
+            self.assertRegex(
+                question.text, r"still run unless you cancel them: <a [^>]*>sync</a>\."
+            )
+        Job.objects.all().cancel()
+        self.assertNotContains(self.client.get(delete), "still run")
+
+    def test_action_on_a_deleted_schedule_says_so(self):
+        add()
+        buttons = clicks(self.client.get(page("sync")))[:2]
+        self.assertEqual([click.label for click in buttons], ["Run now", "Pause"])
+        Schedule.objects.all().delete()
+        for click in buttons:
+            answer = self.client.post(click.url, click.data, follow=True)
+            self.assertContains(answer, "Nothing was done. Deleted in the meantime: sync.")
+        add("other")
+        ticked = {"action": "pause", "_selected_action": ["sync", "other"]}
+        said = [*map(str, self.client.post(LIST, ticked, follow=True).context["messages"])]
+        self.assertEqual(said[:2], ["Deleted in the meantime: sync.", "Paused: other."])
+
+    def test_bulk_deletion_names_the_schedules_that_the_settings_define(self):
+        add(from_settings=True)
+        add("other")
+        for confirmed in ({}, {"post": "yes"}):
+            ticked = {"action": "delete_selected", "_selected_action": ["sync", "other"]}
+            answer = self.client.post(LIST, ticked | confirmed, follow=True)
+            self.assertContains(answer, "because the PERIODIC setting defines sync.")
+        self.assertEqual(Schedule.objects.count(), 2)
+
+    def test_page_shows_the_subject_without_secrets(self):
+        add(payload_text='{"token": "hunter2hunter2"}', job_subject="<ann>:hunter2hunter2")
+        self.client.force_login(staff("view_job"))
+        shown = self.client.get(page("sync"))
+        self.assertContains(shown, "&lt;ann&gt;:")
+        self.assertNotContains(shown, "hunter2")
+
     def test_schedules_from_settings_are_read_only(self):
         add(from_settings=True)
         self.assertNotContains(self.client.get(page("sync")), "s3cret")

@@ -75,6 +75,26 @@ class StalenessTests(PageTestCase):
         self.assertContains(page, "It resumes at ")
         self.assertContains(self.submit(page, "Set end", seconds=-1), "The length of a pause")
 
+    def test_pause_takes_a_unit_and_refuses_other_text(self):
+        Queue().enqueue(None, limit=Limit(1, key="erp"))
+        for url in (TASK, KEY, QUEUE):
+            with self.subTest(url):
+                page = self.client.get(url)
+                for typed in ({"seconds": "10 min"}, {"seconds": "10", "unit": "weeks"}):
+                    self.assertContains(self.submit(page, "Pause", **typed), "choose its unit")
+                self.assertContains(self.submit(page, "Pause", seconds=1.5, unit="h"), "1 h 30 min")
+
+    def test_end_of_a_pause_is_removed_only_by_its_own_button(self):
+        Queue().enqueue(None, limit=Limit(1, key="erp"))
+        for url in (TASK, KEY, QUEUE):
+            with self.subTest(url):
+                page = self.submit(self.client.get(url), "Pause", seconds=600)
+                page = self.submit(page, "Set end", seconds="")
+                self.assertContains(page, "Nothing was done. Enter the length")
+                page = self.submit(page, "Remove end")
+                self.assertContains(page, "Set end")
+                self.assertNotContains(page, "Remove end")
+
     def test_action_after_the_login_has_expired_says_so(self):
         page = self.client.get(TASK)
         self.client.logout()

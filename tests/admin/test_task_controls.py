@@ -64,7 +64,7 @@ class ControlTests(ControlCase):
     @tag("exhaustive")
     def test_pause_gets_an_end_without_starting_its_jobs(self):
         add.enqueue(1)
-        self.assertRegex(self.post("pause").text, r'name="seconds".*\s.*value="pause">Set end')
+        self.assertRegex(self.post("pause").text, r'(?s)name="seconds".*"pause">Set end')
         self.assertContains(self.post("pause", seconds=2 * 86400), "The pause ends in 2 d.")
         run_due()
         self.assertEqual(Job.objects.get().state, "ready")

@@ -21,7 +21,7 @@ from django_nobroker.transitions import operate, periodic
 from tests.gates.base import admit
 from tests.support.admin.queues import text
 from tests.support.admin.walking import clicks, stop_one
-from tests.support.admin_pages import JOBS, LETTERS
+from tests.support.admin_pages import JOBS, LETTERS, row_buttons
 from tests.support.rows import HOUR, alter
 from tests.support.work import states
 from tests.task_samples import add
@@ -79,6 +79,28 @@ class SecretTests(Case):
         typed = json.dumps({"args": [1, PASSWORD]})
         answer = self.submit(self.client.get(SCHEDULE), "Save", payload_text=typed)
         self.assertContains(answer, "is repeated in payload.args[1],")
+        self.assertContains(answer, 'name="reveals"')
+        self.submit(answer, "Save", reveals="on")
+        self.assertEqual(Schedule.objects.get().payload, {"args": [1, PASSWORD]})
+
+    def test_password_that_equals_a_name_is_replaced_with_consent(self):
+        job = Queue().enqueue({"user": PASSWORD, "password": PASSWORD})
+        payload = {"user": PASSWORD, "password": "a new one"}
+        refused = self.edit(job, payload)
+        self.assertContains(refused, "or tick “Allow the old secret")
+        self.assertContains(refused, 'name="reveals"')
+        self.submit(self.submit(refused, "Preview changes", reveals="on"), "Save")
+        self.assertEqual(Job.objects.get().payload, payload)
+
+    def test_consent_covers_only_the_payload_and_needs_the_permission(self):
+        payload = {"user": PASSWORD, "password": PASSWORD}
+        named, plain = Queue().enqueue(payload, job_id=PASSWORD), Queue().enqueue(payload)
+        answer = self.edit(named, {"user": PASSWORD}, reveals="on", save="")
+        self.assertContains(answer, "is repeated in job_id,")
+        [click] = clicks(self.edit(plain, {"user": PASSWORD}, reveals="on"))[:1]
+        self.log_in_with("view_job", "edit_job_payload", "retry_job")
+        self.client.post(click.url, click.data)
+        self.assertEqual([job.payload for job in Job.objects.all()], [payload, payload])
 
     def test_editor_is_not_offered_to_someone_whom_it_refuses(self):
         plain = Queue().enqueue({"password": PASSWORD})
@@ -86,6 +108,8 @@ class SecretTests(Case):
         self.log_in_with("view_job", "edit_job_payload")
         self.assertContains(self.page(plain), "Edit payload")
         self.assertNotContains(self.page(repeating), "Edit payload")
+        self.assertContains(self.page(repeating), "requires the permission to view masked values")
+        self.assertNotContains(self.page(plain), "requires the permission")
 
     def test_log_names_a_job_by_its_number_and_task(self):
         job = self.dead(job_id="offer-ann@example.org")
@@ -120,6 +144,19 @@ class MeantimeTests(Case):
         for question in questions:
             self.assertContains(self.confirm(question), CHANGED)
         self.assertEqual([*Job.objects.all()], [job])
+
+    def test_discard_from_an_old_list_spares_a_job_that_a_colleague_has_corrected(self):
+        job, other = self.dead(), self.dead()
+        old = self.client.get(LETTERS)
+        self.edit(job, 1, save="")
+        buttons = row_buttons(old)
+        answer = self.client.post(LETTERS, buttons["discard", job.pk], follow=True)
+        self.assertContains(answer, f"job #{job.pk} {CHANGED}")
+        self.assertContains(self.submit(old, "discard"), f"job #{job.pk} {CHANGED}")
+        self.confirm(self.client.post(LETTERS, buttons["discard", other.pk]))
+        self.assertEqual([*Job.objects.all()], [job])
+        self.confirm(self.client.post(LETTERS, row_buttons(answer)["discard", job.pk]))
+        self.assertFalse(Job.objects.exists())
 
     def test_schedule_is_not_saved_over_a_newer_change(self):
         schedule("report", add, args=[1, 2], every=HOUR)
@@ -211,13 +248,49 @@ class TruthTests(Case):
         shown = [(entry.what.partition(".")[0], entry.worker) for entry in entries]
         self.assertEqual(shown, [("Run now", "root"), ("Retry", "root"), ("Cancel", "root")])
 
+    def test_timeline_of_a_stopping_job_is_in_order(self):
+        job = stop_one()
+        alter(job, leased_at=Ahead(-60), finished_at=Ahead(-30))
+        page = self.confirm(self.submit(self.page(job), "Stop…"))
+        shown = [entry.what.partition(".")[0] for entry in page.context["timeline"].recent]
+        self.assertEqual(shown, ["Attempt 1 was told to stop", "Stop", "Cancelled", "Started"])
+
+    @override_settings(TIME_ZONE="Asia/Tokyo")
+    def test_logged_time_is_shown_in_the_readers_zone(self):
+        job = Queue().enqueue(None)
+        alter(job, available_at=datetime(2040, 1, 1, tzinfo=UTC))
+        self.submit(self.page(job), "Run now")
+        for url in (f"{JOBS}{job.pk}/change/", f"{JOBS}{job.pk}/history/", f"{JOBS}log/"):
+            page = self.client.get(url)
+            self.assertContains(page, "due Jan. 1, 2040, 09:00:00 JST.")
+            self.assertNotContains(page, " UTC")
+
+    def test_retry_of_a_cancelled_job_says_that_its_deadline_goes(self):
+        timed, plain = Queue().enqueue(None, expires=HOUR), Queue().enqueue(None)
+        Job.objects.all().cancel()
+        said = "1 cancelled job loses its deadline"
+        self.assertContains(self.ask(JOBS, "retry", timed, plain), said)
+        self.assertNotContains(self.submit(self.page(plain), "Retry"), "deadline")
+        self.assertContains(self.submit(self.page(timed), "Retry"), said)
+        self.assertIsNone(Job.objects.get(pk=timed.pk).expires_at)
+
+    def test_log_names_the_queues_and_the_filter_of_a_purge_but_no_search(self):
+        letters = [self.dead(queue, subject="ann") for queue in ("mail", "files", "mail")]
+        url = f"{LETTERS}?error=builtins.OSError&q=ann"
+        with mock.patch.object(operate, "CHUNK", 2), mock.patch.object(operations, "STEP", 0):
+            question = self.ask(url, "discard", letters[0], select_across=1)
+            self.submit(self.confirm(question), "Continue")
+        [row] = self.client.get(f"{JOBS}log/").context["rows"]
+        said = "Discard (queues files, mail; filter error=builtins.OSError, q=…)"
+        self.assertEqual((row["line"].what, row["line"].count), (said, 3))
+
     def test_timed_pause_shows_its_end_and_can_be_made_endless(self):
         letter, waiting = self.dead(), Queue().enqueue(None)
         Queue().pause(180)
         end = formatting.instant(QueueControl.objects.get().paused_until)
         self.assertContains(self.ask(LETTERS, "retry", letter), f"will wait until {end}")
         self.assertContains(self.page(waiting), f"It resumes at {end}")
-        self.submit(self.client.get(f"{ROOT}queuecontrol/default/change/"), "Set end")
+        self.submit(self.client.get(f"{ROOT}queuecontrol/default/change/"), "Remove end")
         self.assertIsNone(QueueControl.objects.get().paused_until)
 
     @override_settings(NOBROKER={"QUEUES": {"qa": {"GATES": {"rate": Rate(5, key="qa-api")}}}})

@@ -14,6 +14,14 @@ LINES_OF_ZONE = """cell => {
     range.setEnd(text, text.length);
     return range.getClientRects().length;
 }"""
+TITLE_IS_OVERPRINTED = """() => {
+    const range = new Range();
+    const links = document.querySelector(".nobroker-pages").getBoundingClientRect();
+    range.selectNodeContents(document.querySelector("#content h1"));
+    return [...range.getClientRects()].some(
+        line => line.right > links.left && line.bottom > links.top
+    );
+}"""
 
 
 class ClickTests(BrowserTestCase):
@@ -51,6 +59,35 @@ class ClickTests(BrowserTestCase):
         self.see(page.get_by_text("Review changes")).to_be_visible()
         page.go_back()
         self.see(page.get_by_label("Payload as JSON")).to_have_value('"typed"')
+
+    def test_reload_of_the_preview_keeps_the_text_and_the_time_limit(self):
+        job = Queue().enqueue(1)
+        page = self.open("nobroker_job_payload", job.pk, user=root())
+        page.get_by_label("Payload as JSON").fill('"typed"')
+        page.get_by_label("Time limit").fill("90")
+        page.get_by_role("button", name="Preview changes").click()
+        self.see(page.get_by_text("Review changes")).to_be_visible()
+        page.reload()
+        self.see(page.get_by_label("Payload as JSON")).to_have_value('"typed"')
+        page.get_by_role("button", name="Preview changes").click()
+        page.get_by_role("button", name="Save", exact=True).click()
+        self.see(page.get_by_text("Payload edited.").first).to_be_visible()
+        job.refresh_from_db()
+        self.assertEqual((job.payload, job.timeout), ("typed", 90))
+
+    def test_pause_with_a_typed_unit_is_refused(self):
+        page = self.open("nobroker_queuecontrol_change", "mail", user=root())
+        for typed, said in (("10 min", "choose its unit"), ("10", "is paused for 10 min")):
+            page.get_by_label("Pause for").press_sequentially(typed)
+            page.get_by_role("button", name="Pause").click()
+            self.see(page.get_by_text(said)).to_be_visible()
+
+    def test_long_title_leaves_room_for_the_links_beside_it(self):
+        name = "reports-for-the-accounting-department-" + "x" * 25
+        page = self.open("nobroker_queuecontrol_change", name, user=root())
+        for width in (768, 1024, 1280):
+            page.set_viewport_size({"width": width, "height": 800})
+            self.assertFalse(page.evaluate(TITLE_IS_OVERPRINTED), width)
 
     def test_back_after_saving_a_payload_opens_the_form(self):
         page = self.open("nobroker_job_payload", Queue().enqueue(1).pk, user=root())

@@ -4,6 +4,7 @@ from datetime import timedelta
 from unittest import mock
 
 from django.test import TestCase, tag
+from django.utils import timezone
 from django.utils.html import escape
 
 from django_nobroker import Queue, Reject, Snooze, transitions
@@ -54,6 +55,7 @@ class LayoutTests(DisplayCase):
         html, text, _ = self.outputs(ran(handler))
         self.assertRegex(html, "(?s)run-2-1.*Timeline.*2 ran.*run-2-0.*1 failed.*run-1-0")
         self.assertEqual(html.count("<span>run-"), 3)
+        self.assertEqual(html.count(f"Times are in {timezone.localtime().tzname()}."), 3)
         self.assertRegex(text, r"Log of attempt 1\n.*:\d\d  WARNING  run-1-0\n\nAttempt 1 failed")
 
     @tag("exhaustive")

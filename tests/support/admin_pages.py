@@ -17,7 +17,7 @@ def row_buttons(page):
     """Return what the button in each row of a list posts, by its action and its job's ID."""
     posts = {}
     for owner, name, value in re.findall(r' form="(.*?)" name="(.*?)" value="(.*?)"', page.text):
-        form = re.search(f'<form method="post" id="{owner}">.*?</form>', page.text)[0]
+        form = re.search(f'<form method="post" id="{owner}">.*?</form>', page.text, re.DOTALL)[0]
         data = dict(re.findall(r'name="(.*?)" value="(.*?)"', form)) | {name: value}
         posts[data["action"], int(value.partition("_")[0])] = data
     return posts

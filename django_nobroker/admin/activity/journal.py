@@ -18,6 +18,7 @@ from django.utils import timezone
 from ... import conf
 from ...masking.redaction import Redactor
 from ...models import Job
+from ...reports.formatting import instant
 from .. import databases
 
 CHUNK = 500
@@ -31,6 +32,8 @@ CANNOT_COMPARE = 1267
 UNSTORABLE = (re.compile("[\U00010000-\U0010ffff]"), re.compile("[^\0-\x7f]"))
 # Up to 0.18, the entry for an edit ended with the changed lines of the payload.
 _DIFF = re.compile(r"(?<=\.) [-+] .*", re.DOTALL)
+# How a message stores a time; see `stored_time`.
+_TIME = re.compile(r"(?<= )\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC")
 # Up to 0.19, the name of a job had its `job_id` in brackets.
 _JOB_KEY = re.compile(r"^((?:\[.*?\] )?job \d+) \(.*?(?:\)(?= in queue )|\Z)")
 
@@ -93,9 +96,21 @@ def _recent(model: type[Model]) -> QuerySet[LogEntry]:
     return LogEntry.objects.filter(pk__gt=Subquery(newest) - MOST_READ, content_type=content_type)
 
 
+def stored_time(time: datetime) -> str:
+    """Return a time for a message. Each reader sees it in their own time zone."""
+    return f"{time.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
 def without_values(message: str) -> str:
-    """Return an entry's message without the values that an earlier release has logged."""
-    return _DIFF.sub("", message)
+    """Return a message to show: with local times, and without an earlier release's values."""
+    return _TIME.sub(_local_time, _DIFF.sub("", message))
+
+
+def _local_time(found: re.Match[str]) -> str:
+    try:
+        return instant(datetime.fromisoformat(found[0].replace(" UTC", "Z")))
+    except (ValueError, OverflowError):
+        return found[0]
 
 
 def masked_name(entry: LogEntry) -> str:

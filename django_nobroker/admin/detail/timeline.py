@@ -43,6 +43,8 @@ class ShownLog:
     note: str
     lines: list[tuple[str, str, str, str, int]]
     is_newest: bool
+    # The name of the lines' time zone.
+    zone: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +99,7 @@ def timeline(
             runs.append((log.fence, entry))
     entries = [entry for _fence, entry in sorted(runs, key=lambda run: -run[0])]
     if before is None:
-        entries = [*_last(job, now), *entries]
+        entries = _with_last(job, now, entries)
     entries = _with_changes(job, now, entries, is_first=before is None, is_last=more is None)
     events = list(_folded(entries))
     return Timeline(events, list(_first(job, now)), more, shown[logs[-1].fence] if logs else None)
@@ -111,7 +113,7 @@ def _with_changes(
     for change in journal.changes_of(job, ATTEMPTS):
         # Without USE_TZ, it is naive, and in the time zone of the process.
         at = change.action_time.astimezone(UTC)
-        newer = sum(bool(one.when and one.when.instant > at) for one in entries)
+        newer = _count_newer(entries, at)
         if (is_first or newer) and (is_last or newer < len(entries)):
             what = journal.without_values(change.change_message)
             when = moment(at, now)
@@ -155,7 +157,8 @@ def _shown(log: Log, *, is_newest: bool) -> ShownLog:
     for at, level, message, dropped in log.lines:
         iso = at.astimezone(zone).isoformat(timespec="milliseconds")
         lines.append((iso, iso[11:19], printable(level), printable(message), dropped))
-    return ShownLog(log.attempt, log.note, lines, is_newest)
+    name = log.started_at.astimezone(zone).tzname() or ""
+    return ShownLog(log.attempt, log.note, lines, is_newest, name)
 
 
 def _attempts(job: Job, before: int | None) -> list[Attempt]:
@@ -210,18 +213,32 @@ def _failure(
     )
 
 
-def _last(job: Job, now: datetime) -> Iterator[TimelineEntry]:
-    """Yield the latest events: the job's end or due time, and its last lease."""
-    ends = {State.DONE: _("Done"), State.DEAD: _("Dead"), State.CANCELLED: _("Cancelled")}
-    if job.state in ends:
-        end = ends[State(job.state)]
-        yield TimelineEntry(when=moment(job.finished_at, now), what=end, kind=job.state)
-    if status_of(job, now) in {Status.SCHEDULED, Status.RETRYING}:
-        yield TimelineEntry(when=moment(job.due_at, now), what=_("Due"), kind="coming")
+def _with_last(job: Job, now: datetime, runs: list[TimelineEntry]) -> list[TimelineEntry]:
+    """Add the events that the job's row has: its last lease, and its end or due time."""
+    entries = list(runs)
     if job.leased_at is not None or job.leased_by:
-        yield TimelineEntry(
-            when=moment(job.leased_at, now), what=_("Started"), worker=job.leased_by
-        )
+        when = moment(job.leased_at, now)
+        started = TimelineEntry(when=when, what=_("Started"), worker=job.leased_by)
+        entries.insert(_count_newer(entries, job.leased_at), started)
+    ends: dict[str, str] = {
+        State.DONE: _("Done"),
+        State.DEAD: _("Dead"),
+        State.CANCELLED: _("Cancelled"),
+    }
+    if job.state in ends:
+        end = TimelineEntry(when=moment(job.finished_at, now), what=ends[job.state], kind=job.state)
+        # A cancelled job is stopped afterwards. Any other attempt is only saved after the end.
+        is_cancelled = job.state == State.CANCELLED
+        entries.insert(_count_newer(entries, job.finished_at) if is_cancelled else 0, end)
+    if status_of(job, now) in {Status.SCHEDULED, Status.RETRYING}:
+        entries.insert(0, TimelineEntry(when=moment(job.due_at, now), what=_("Due"), kind="coming"))
+    return entries
+
+
+def _count_newer(entries: list[TimelineEntry], time: datetime | None) -> int:
+    if time is None:
+        return 0
+    return sum(entry.when.instant > time for entry in entries if entry.when)
 
 
 def _first(job: Job, now: datetime) -> Iterator[TimelineEntry]:

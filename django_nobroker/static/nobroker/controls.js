@@ -63,6 +63,35 @@
         }
     });
 
+    // The entry in the history keeps what a form has posted, so that a reload can fill it in again.
+    function draftFields() {
+        const fields = document.querySelectorAll('form[data-draft] :is(input, textarea)');
+        return [...fields].filter(field => field.type !== 'radio' && !field.name.startsWith('csrf'));
+    }
+
+    function draft() {
+        const posted = draftFields().filter(field => field.type !== 'checkbox' || field.checked);
+        return posted.length ? {nobrokerDraft: new Map(posted.map(one => [one.name, one.value]))} : null;
+    }
+
+    function restoreDraft() {
+        const values = history.state?.nobrokerDraft;
+        for (const field of values ? draftFields() : []) {
+            if (field.type === 'checkbox') {
+                field.checked = values.has(field.name);
+            } else if (values.has(field.name)) {
+                field.value = values.get(field.name);
+            }
+            edited = field.form;
+        }
+    }
+
+    document.addEventListener('submit', event => {
+        if ('draft' in event.target.dataset) {
+            history.replaceState(null, '', location.href);
+        }
+    });
+
     // Back cannot load the answer to a POST again, so its entry in the history becomes a GET. For a
     // confirmation, that is the page before it, once its own URLs no longer depend on the address.
     document.addEventListener('DOMContentLoaded', () => {
@@ -74,9 +103,12 @@
             }
             history.replaceState(null, '', form.dataset.history);
         } else if (isPosted) {
-            history.replaceState(null, '', location.href);
+            history.replaceState(draft(), '', location.href);
         }
         // A form that was refused still has its text.
         edited = document.querySelector('#content:has(.errornote) textarea:not([hidden])')?.form;
+        if (!isPosted) {
+            restoreDraft();
+        }
     });
 }

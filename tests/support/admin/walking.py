@@ -91,6 +91,7 @@ class _Forms(HTMLParser):
         self.form = None
         # The button or text area whose text is being read.
         self.open = None
+        self.select = None
 
     def handle_starttag(self, tag, attrs):
         attrs = dict(attrs)
@@ -105,14 +106,25 @@ class _Forms(HTMLParser):
                 self.open["text"] = ""
         elif "form" in attrs:
             self.by_id[attrs["form"]]["data"][attrs["name"]] = [attrs["value"]]
-        elif self.form is None:
-            return
+        elif self.form is not None:
+            self.add_field(tag, attrs)
+
+    def add_field(self, tag, attrs):
+        kind = attrs.get("type")
+        if tag == "select":
+            self.select = attrs.get("name")
+        elif tag == "option" and self.select != "action":
+            if "selected" in attrs:
+                self.form["data"][self.select] = [attrs["value"]]
         elif tag == "option" and attrs["value"]:
             self.form["actions"].append(attrs["value"])
         elif tag == "textarea":
             self.open = attrs | {"text": ""}
+        elif kind == "checkbox" and not attrs.keys() & {"value", "checked"}:
+            return
         elif tag == "input" and "name" in attrs:
-            default = "7" if kind == "number" and "required" in attrs else ""
+            is_number = kind == "number" or attrs.get("inputmode") == "decimal"
+            default = "7" if is_number and "required" in attrs else ""
             value = attrs.get("value", "on" if kind == "checkbox" else default)
             self.form["data"].setdefault(attrs["name"], []).append(value)
 
