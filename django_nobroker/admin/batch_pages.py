@@ -249,7 +249,7 @@ def _row(
     def count(state: str, label: Any) -> str:
         if stored and stored[state].jobs == batch.counts[state]:
             return stored[state].link(label)
-        return label % formatting.number(batch.counts[state])
+        return str(label % formatting.number(batch.counts[state]))
 
     actions = [action for action in ACTIONS if stored is not None or action.is_in_list]
     return {

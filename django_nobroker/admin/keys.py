@@ -11,7 +11,6 @@ from django.shortcuts import redirect
 
 from ..models import KeyControl
 from ..reports.gates import Gate
-from . import gates
 from .base import BaseAdmin
 
 
@@ -22,6 +21,8 @@ class KeyAdmin(BaseAdmin):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
+        from . import gates
+
         return gates.list_view(self, request)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> Any:

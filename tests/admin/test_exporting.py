@@ -11,7 +11,7 @@ from django.urls import reverse
 
 from django_nobroker import Queue
 from django_nobroker.admin import DeadLetterAdmin
-from django_nobroker.admin.changelist import exporting, scanning
+from django_nobroker.admin.changelist import actions, exporting, scanning
 from django_nobroker.reports.jobs import summaries
 from tests.support.admin.users import staff
 from tests.support.failures import bury, wrapped
@@ -153,7 +153,7 @@ class CsvTests(TestCase):
 
     def test_admin_without_the_json_export_refuses_csv_too(self):
         dead(1)
-        with mock.patch.object(DeadLetterAdmin, "actions", [exporting.export_csv]):
+        with mock.patch.object(DeadLetterAdmin, "actions", [actions.export_csv]):
             self.assertEqual(self.download().status_code, 403)
 
     def test_no_cell_is_a_formula_whichever_separator_is_assumed(self):
