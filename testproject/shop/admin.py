@@ -41,7 +41,11 @@ class ProductAdmin(admin.ModelAdmin):
     def remake(self, request: HttpRequest, products: QuerySet[Product]) -> None:
         token = request.POST.get("token") or str(uuid.uuid4())
         batch = remake_thumbnails(products, notify=request.user.email, token=token)
-        self.message_user(request, f"Started batch {batch.id}. You'll get an email when it's done.")
+        if request.user.email:
+            notice = "You'll get an email when it's done."
+        else:
+            notice = "You'll get no email, because your account has no address."
+        self.message_user(request, f"Started batch {batch.id}. {notice}")
 
 
 class OrderLineInline(admin.TabularInline):

@@ -32,7 +32,7 @@ def enqueue_thumbnails(product: Product, batch: Batch | None = None) -> None:
 
 @transaction.atomic
 def remake_thumbnails(products: QuerySet[Product], notify: str, token: str) -> Batch:
-    """Make all thumbnails of these products again, and send an email once every one is done.
+    """Make all thumbnails of these products again, and then email `notify`, unless it is empty.
 
     A second call with the same token and products returns the batch of the first.
     """
@@ -44,5 +44,8 @@ def remake_thumbnails(products: QuerySet[Product], notify: str, token: str) -> B
     with Batch(name="Remake thumbnails", subject=f"remake:{submission}") as batch:
         for product in locked:
             enqueue_thumbnails(product, batch)
-        email_users.using(after=batch).enqueue([notify], "Thumbnails", "All thumbnails are ready.")
+        if notify:
+            email_users.using(after=batch).enqueue(
+                [notify], "Thumbnails", "All thumbnails are ready."
+            )
     return batch

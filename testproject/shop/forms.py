@@ -1,7 +1,7 @@
 """The shop's forms."""
 
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from django import forms
@@ -51,9 +51,23 @@ class OrderForm(OnceForm):
 
     def clean(self) -> dict[str, Any]:
         super().clean()
-        if not self.errors and not self.basket():
+        if self.errors:
+            return self.cleaned_data
+        if changes := list(self.changes()):
+            raise forms.ValidationError([*changes, "Nothing was ordered. Please check your order."])
+        if not self.basket():
             raise forms.ValidationError("Choose something first.")
         return self.cleaned_data
+
+    def changes(self) -> Iterator[str]:
+        """Say what has happened to the chosen products since the customer loaded the page."""
+        chosen = {name for name, value in self.data.items() if value not in ("", "0")}
+        if any(name.startswith("product-") for name in chosen - self.products.keys()):
+            yield "Something that you chose is no longer sold."
+        for product in self.basket():
+            shown = self.data.get(f"price-{product.pk}")
+            if shown and shown != str(product.price):
+                yield f"The price of {product} has changed to € {product.price} / kg."
 
     def basket(self) -> dict[Product, int]:
         chosen = self.cleaned_data

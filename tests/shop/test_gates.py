@@ -2,11 +2,13 @@
 
 from django.contrib import admin
 from django.contrib.auth.models import User
+from django.contrib.messages import get_messages
 from django.core import mail
 from django.core.files.storage import default_storage
 from django.test import TestCase, tag
 from django.urls import path, reverse
 
+from django_nobroker import Job
 from testproject import settings as project
 from tests.gates.base import elapse
 from tests.shop.scene import Shop
@@ -31,6 +33,14 @@ class AdminTests(Shop, TestCase):
         self.assertEqual(self.work(exclude=["thumbnails"]).succeeded, 0)
         self.assertEqual(self.work().succeeded, 3)
         self.assertEqual(mail.outbox[0].to, ["staff@example.org"])
+
+    def test_admin_without_an_address_is_promised_no_email(self):
+        User.objects.update(email="")
+        data = {"action": "remake", "_selected_action": self.apples.pk}
+        response = self.client.post(reverse("admin:shop_product_changelist"), data)
+        [message] = get_messages(response.wsgi_request)
+        self.assertIn("no email, because your account has no address", str(message))
+        self.assertFalse(Job.objects.filter(queue="newsletter").exists())
 
     @tag("exhaustive")
     def test_several_edits_publish_the_prices_once(self):

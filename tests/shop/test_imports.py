@@ -9,7 +9,7 @@ from urllib.error import HTTPError
 
 from django.apps import apps
 from django.conf import settings
-from django.contrib.auth.models import Permission
+from django.contrib.auth.models import Permission, User
 from django.core import mail
 from django.core.cache import cache
 from django.core.files.base import ContentFile
@@ -20,7 +20,7 @@ from django.test import Client, TestCase, override_settings, tag
 from django.urls import reverse
 from django.utils.html import escape
 
-from django_nobroker import Batch, Job
+from django_nobroker import Batch, Job, Reject
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import run_due, run_interrupted
 from testproject import settings as project
@@ -70,7 +70,9 @@ class ImportTests(Shop, TestCase):
         self.assertEqual(self.run_jobs(), "APPROVED")
         self.assertContains(self.client.get(self.url), "Reviewed by mia")
         recipients = [message.to for message in mail.outbox]
-        self.assertEqual(recipients, [["ada@customers.example"], ["manager@orchard.example"]])
+        owner = ["ada@customers.example"]
+        self.assertEqual(recipients, [owner, ["manager@orchard.example"], owner])
+        self.assertEqual(mail.outbox[2].subject, "Your import was approved")
         self.assertIn("3 of 3 contacts", mail.outbox[0].body)
         self.assertIn(f"Decide at http://127.0.0.1:8000{self.url}", mail.outbox[1].body)
 
@@ -80,6 +82,7 @@ class ImportTests(Shop, TestCase):
         self.assertEqual(self.run_jobs(), "REVIEW")
         self.manager.post(f"{self.url}decide/", {"reject": ""})
         self.assertEqual(self.run_jobs(), "REJECTED")
+        self.assertEqual(mail.outbox[-1].subject, "Your import was rejected")
 
     @tag("exhaustive")
     def test_decision_after_the_timeout_changes_nothing(self):
@@ -87,6 +90,36 @@ class ImportTests(Shop, TestCase):
         self.assertEqual(self.run_jobs(time_out=True), "EXPIRED")
         self.manager.post(f"{self.url}decide/", {"approve": ""})
         self.assertEqual((self.run_jobs(), Upload.objects.get().reviewer), ("EXPIRED", None))
+        self.assertIn("has expired", mail.outbox[-1].subject)
+
+    def test_decision_stands_although_its_mail_fails_at_first(self):
+        self.upload(EMAILS[:1])
+        self.run_jobs()
+        self.manager.post(f"{self.url}decide/", {"approve": ""})
+        with mock.patch.object(User, "email_user", side_effect=OSError):
+            run_due()
+        self.assertEqual(Upload.objects.get().status, "APPROVED")
+        self.run_jobs()
+        [decision] = mail.outbox[2:]
+        self.assertEqual(decision.to, ["ada@customers.example"])
+        self.assertIn(self.url, decision.body)
+
+    def test_repaired_lookup_no_longer_counts_as_failed(self):
+        self.upload(EMAILS[:1])
+        with mock.patch.object(directory, "find_company", side_effect=Reject("Down.")):
+            self.run_jobs()
+        self.assertContains(self.client.get(self.url), "1 lookup failed")
+        self.assertEqual(Job.objects.filter(task=tasks.enrich.module_path).retry(), 1)
+        # The directory needn't know the company.
+        with mock.patch.object(directory, "find_company", return_value=""):
+            self.assertEqual(self.run_jobs(), "REVIEW")
+        self.assertNotContains(self.client.get(self.url), "failed")
+
+    def test_report_says_that_it_is_cut(self):
+        for count, notices in [(100, 0), (101, 1)]:
+            self.upload(["nobody"] * count)
+            self.run_jobs()
+            self.assertContains(self.client.get(self.url), "Only the first 100", count=notices)
 
     @tag("exhaustive")
     def test_failed_request_sends_no_decision(self):

@@ -1,14 +1,16 @@
 """The pages: what a request writes and what it enqueues commit together, or not at all."""
 
+import re
+
 from django.contrib.auth.models import User
 from django.core import mail
 from django.test import TestCase, TransactionTestCase, tag
-from django.utils import timezone
+from django.utils import timezone, translation
 
 from django_nobroker import Queue
 from django_nobroker.models import Job
 from testproject.demo import visitors
-from testproject.shop.models import Order
+from testproject.shop.models import Order, Product
 from tests.shop.scene import Shop
 from tests.support.rows import alter
 
@@ -40,6 +42,22 @@ class SignUp(Shop):
         self.assertEqual(self.client.post("/signup/", FORM).status_code, 302)
         self.assertEqual(self.client.get("/").context["user"], User.objects.get())
         self.assertEqual(Job.objects.count(), 1)
+
+    def test_second_sign_up_corrects_the_address(self):
+        self.client_class().post("/signup/", FORM | {"email": "ada@custmers.example"})
+        self.work()
+        self.assertContains(self.client.post("/signup/", FORM | {"email": "ada"}), "valid email")
+        self.assertEqual(self.client.post("/signup/", FORM).status_code, 302)
+        self.work()
+        self.assertEqual(User.objects.get().email, FORM["email"])
+        self.assertEqual([sent.to for sent in mail.outbox[1:]], [[FORM["email"]]])
+
+    def test_address_stays_without_the_password_or_a_change(self):
+        self.client_class().post("/signup/", FORM)
+        other = dict.fromkeys(("password1", "password2"), "some other words")
+        self.client.post("/signup/", FORM | other | {"email": "sam@customers.example"})
+        self.client.post("/signup/", FORM | {"email": "ada@CUSTOMERS.example"})
+        self.assertEqual((User.objects.get().email, Job.objects.count()), (FORM["email"], 1))
 
     def test_the_mail_is_sent_by_the_worker(self):
         self.client.post("/signup/", FORM)
@@ -143,6 +161,42 @@ class OrderTests(Shop, TestCase):
         self.client.force_login(self.customer("mallory"))
         self.assertEqual(self.client.get(f"/orders/{order.pk}/").status_code, 404)
         self.assertNotContains(self.client.get("/orders/"), f"No. {order.pk}")
+
+
+class ChangedCatalogueTests(Shop, TestCase):
+    """The catalogue changes while a customer has its page open."""
+
+    def setUp(self):
+        super().setUp()
+        self.apples = Product.objects.create(name="Apples", price="2.40")
+        self.pears = Product.objects.create(name="Pears", price="2.90")
+        self.client.force_login(self.customer())
+        self.page = self.client.get("/")
+
+    def buy(self, *products):
+        hidden = re.findall(r'type="hidden" name="(\S+)" value="(\S+?)"', self.page.text)
+        form = {f"product-{product.pk}": "" for product in (self.apples, self.pears)}
+        form |= {f"product-{product.pk}": 2 for product in products}
+        self.page = self.client.post("/", form | dict(hidden))
+        return self.page
+
+    def test_changed_price_must_be_confirmed(self):
+        Product.objects.filter(name="Apples").update(price="3.00")
+        self.assertContains(self.buy(self.apples), "The price of Apples has changed to € 3.00")
+        self.assertFalse(Order.objects.exists())
+        self.buy(self.apples)
+        self.assertEqual(Order.objects.get().total, 6)
+
+    def test_deleted_product_stops_the_order(self):
+        Product.objects.filter(name="Pears").delete()
+        self.assertContains(self.buy(self.apples, self.pears), "no longer sold")
+        self.assertFalse(Order.objects.exists())
+
+    def test_other_products_and_the_number_format_do_not_matter(self):
+        with translation.override("de"):
+            self.page = self.client.get("/")
+        Product.objects.filter(name="Pears").delete()
+        self.assertEqual(self.buy(self.apples).status_code, 302)
 
 
 @tag("exhaustive")
