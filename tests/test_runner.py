@@ -144,6 +144,16 @@ class SelectionTests(SimpleTestCase):
             test = type("Sample", (base,), {"tags": tags})()
             self.assertEqual(runner.is_selected(test), expected, tags)
 
+    def test_lengthy_test_leaves_only_the_default_run(self):
+        test = type("Sample", (TestCase,), {"tags": {"lengthy", "locks"}})()
+        other_job = Runner(job_tags=["locks"], exclude_tags=["exhaustive", "full-only"])
+        self.assertTrue(other_job.is_selected(test))
+        self.assertTrue(Runner(exhaustive=True).is_selected(test))
+        default = Runner(exhaustive=False)
+        self.assertFalse(default.is_selected(test))
+        with mock.patch("os.name", "nt"):
+            self.assertTrue(default.is_selected(test))
+
     def test_servers_repeat_an_exhaustive_test_only_if_it_has_their_tag_itself(self):
         regular = Runner(job_tags=["locks"], exclude_tags=["full-only"])
         full = Runner(job_tags=["locks"])

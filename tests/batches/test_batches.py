@@ -9,7 +9,7 @@ from django.apps import apps
 from django.contrib.auth.models import User
 from django.db import connection, transaction
 from django.template import Context, Template
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Batch, BatchNotFound, Job, LeaseLost, Limit, QueueError, transitions
 from django_nobroker.db.clock import Shifted
@@ -188,6 +188,7 @@ class RetryTests(WorkflowMixin, TestCase):
         self.assertEqual(batch.retry(), 1)
         self.assert_states([*self.members, self.report], "done", "ready", *["cancelled"] * 2)
 
+    @tag("lengthy")
     def test_revives_the_dependants_of_a_discarded_member(self):
         batch = self.workflow()
         self.queue.enqueue("mail", after=self.report)

@@ -3,7 +3,7 @@
 import logging
 from unittest import mock
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.utils.log import AdminEmailHandler
 
 from django_nobroker import Job
@@ -31,6 +31,7 @@ class MailLoopTests(BridgeMixin, TestCase):
     def test_death_of_the_report_is_not_mailed(self):
         self.assertEqual(self.deaths(), 2)
 
+    @tag("lengthy")
     def test_mail_handler_on_the_root_logger_causes_no_loop(self):
         handler = AdminEmailHandler()
         handler.setLevel(logging.ERROR)

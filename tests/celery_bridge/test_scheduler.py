@@ -7,7 +7,7 @@ from unittest import mock
 from celery import beat as celery_beat
 from celery.schedules import schedule
 from django.db import OperationalError
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job
 from django_nobroker.celery import adapter, beat_records, outbox, scheduler, schedulers
@@ -109,6 +109,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
             self.assertTrue(scheduler.Beat(self.app, Saving).acquire())
         self.assertIn("has died or hangs", logs.output[0])
 
+    @tag("lengthy")
     def test_successors_neither_repeat_nor_postpone_a_slot(self):
         for cls in ("celery.beat:PersistentScheduler", celery_beat.Scheduler, Saving):
             with self.subTest(cls):
@@ -194,6 +195,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.tick(beat)
         self.assertEqual((Job.objects.count(), problems()), (1, []))
 
+    @tag("lengthy")
     def test_tick_whose_connection_is_lost_is_written_once(self):
         beat = self.take_over(Saving)
         write = beat._write

@@ -125,7 +125,7 @@ class ImportTestCase(GuideTestCase):
 
 
 class FileTests(ImportTestCase):
-    @tag("smoke")
+    @tag("lengthy")
     def test_each_file_is_imported_or_refused_with_its_reason(self):
         self.begin()
         outcomes = self.script(f"""

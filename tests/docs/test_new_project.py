@@ -256,7 +256,7 @@ class NewProjectTests(ProjectTestCase):
         self.assertEqual(self.query(backup, "PRAGMA integrity_check"), [("ok",)])
         self.assertEqual(self.query(backup, "SELECT username FROM auth_user"), [("ann",)])
 
-    @tag("smoke")
+    @tag("lengthy")
     def test_quickstart_sends_the_welcome_mail(self):
         self.append("mysite.settings", page("docs/how-to/sqlite.md").of("python")[0].text)
         self.append("mysite.settings", PRINT_MAIL)

@@ -25,6 +25,7 @@ class SnippetTests(TestCase):
 
 
 def method(page):
+    @tag("lengthy")
     def test(self):
         self.play(page)
 

@@ -8,7 +8,7 @@ from xml.etree.ElementTree import ParseError
 
 import structlog
 from django.db import OperationalError
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.views.debug import ExceptionReporter
 
 from django_nobroker import Job, Queue, Reject, Retry, policy
@@ -147,6 +147,7 @@ class FailureLogTests(TestCase):
         self.assertIn("OSError: (message not shown). Retrying", logs.output[0])
         self.assertNotIn(SECRET, logs.output[0])
 
+    @tag("lengthy")
     def test_stand_in_has_the_fields_that_filters_and_formatters_read(self):
         class GatewayError(Exception):
             body = property(lambda self: SECRET)
@@ -227,6 +228,7 @@ class FailureLogTests(TestCase):
             run_due(handler=handler)
         self.assertIn("DETAIL: [address]", logs.output[0])
 
+    @tag("lengthy")
     def test_message_cannot_forge_a_line(self):
         for separator in ("\n", "\n\n", "\r", "\u2028", "\x1bE", "\n  File\n"):
             message = f"bad{separator}{FORGED}"

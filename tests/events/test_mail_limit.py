@@ -58,6 +58,7 @@ class MailLimitTests(TransactionTestCase):
         self.assertEqual(self.mails_after(["down", "bug"]), [False])
         self.assertIn("KeyError", mail.outbox[0].body)
 
+    @tag("lengthy")
     def test_mails_resume_after_an_hour(self):
         self.mails_after(["down"] * 5)
         self.clock.return_value = 3599
@@ -65,6 +66,7 @@ class MailLimitTests(TransactionTestCase):
         self.clock.return_value = 3600
         self.assertEqual(self.mails_after(["down"] * 6), FIVE)
 
+    @tag("lengthy")
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_dead_tasks_count_apart_from_other_jobs(self):
         self.mails_after(["down"] * 5)

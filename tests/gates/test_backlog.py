@@ -87,6 +87,7 @@ class BacklogTests(GatesMixin, TestCase):
         self.enqueue(BACKLOG)
         self.assert_admitted_in_two_rounds(*jobs)
 
+    @tag("lengthy")
     def test_bulk_cancel_does_not_delay_the_next_link(self):
         child = Queue("chain").enqueue(2, after=Queue("chain").enqueue(1))
         first, second = self.enqueue(BACKLOG), self.enqueue(BACKLOG)

@@ -5,7 +5,7 @@ from itertools import product
 
 from django.contrib.auth.models import Group
 from django.db.models import Q
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Unique, forget, send
 from tests.support.preparing import also_prepared
@@ -61,6 +61,7 @@ class HeirTests(GatesMixin, TestCase):
         self.run_later("c")
         self.finish("mail")
 
+    @tag("lengthy")
     def test_only_the_dependants_of_other_subjects_follow_the_heir(self):
         removals = about("a").cancel, about("a").delete, partial(forget, "a")
         for remove, is_merged in product(removals, (False, True)):
@@ -88,6 +89,7 @@ class HeirTests(GatesMixin, TestCase):
         self.finish("mail b")
         self.lease()
 
+    @tag("lengthy")
     def test_duplicate_is_no_heir_if_a_cancellation_has_selected_it(self):
         for wanted, cancel in (
             ([], lambda job: self.queue.cancel(id=job.id)),
@@ -124,6 +126,7 @@ class HeirTests(GatesMixin, TestCase):
         about("a").cancel()
         self.run_later("c")
 
+    @tag("lengthy")
     def test_nothing_runs_once_each_subject_is_cancelled(self):
         for order in ("abc", "cba", "bac"):
             with self.subTest(order):

@@ -8,7 +8,7 @@ recognize, so before you extend the masks, leave the new rule out for `NamingKey
 import hashlib
 import json
 
-from django.test import SimpleTestCase, override_settings
+from django.test import SimpleTestCase, override_settings, tag
 
 from django_nobroker.transitions.gates.keys import Keys
 
@@ -116,6 +116,7 @@ class NameTests(SimpleTestCase):
         names = json.dumps([places(name) for name in NAMES.split()])
         self.assertEqual(hashlib.sha256(names.encode()).hexdigest()[:16], "f6fee8cfed2f2400")
 
+    @tag("lengthy")
     @override_settings(RATES_API_KEY=VALUE)
     def test_names_depend_on_the_project_s_words_alone(self):
         for words, expected in [

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, LeaseLost, Limit, Queue, Rate, transitions
 from django_nobroker.db.clock import Now
@@ -44,6 +44,7 @@ class LimitTests(GatesMixin, TestCase):
         self.queue.pause()
         self.assertFalse(turns.filter(job=None).exists())
 
+    @tag("lengthy")
     def test_jobs_with_several_limits_keep_their_order_across_pauses(self):
         limits = [Limit(1, key="a"), Limit(1, key="b")]
         self.queue.enqueue_many(range(8), limit=limits)

@@ -33,6 +33,7 @@ class RunningTests(LimitCase):
 
         self.assertEqual(messages(self.attempt(handler)), [["first", "last"]])
 
+    @tag("lengthy")
     def test_time_limit_strikes_while_a_record_is_formatted(self):
         class Slow:
             def __str__(self):

@@ -7,7 +7,7 @@ from unittest import mock
 from django.contrib.auth.models import Group, Permission, User
 from django.db import transaction
 from django.db.models import F
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Rate, Reject, Retry, Snooze
@@ -215,6 +215,7 @@ class PrivacyTests(FailureCase, TestCase):
         self.assertEqual(self.rows("state"), ["dead", "ready"])
         self.assertNotIn("berta", self.stored())
 
+    @tag("lengthy")
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 3})
     def test_page_of_a_dead_item_says_why_it_died(self):
         def behave(items):
@@ -229,6 +230,7 @@ class PrivacyTests(FailureCase, TestCase):
         self.assertContains(self.page(jobs[1]), "550 no such mailbox")
         self.assertContains(self.page(jobs[1]), "sending to b")
 
+    @tag("lengthy")
     def test_page_leads_to_the_traceback_and_says_that_there_is_no_log(self):
         jobs = self.put(tasks.plain, "abc")
         self.attempt(fails_at("c"))

@@ -5,7 +5,7 @@ from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
 from django.db import connection
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, JobTimeout
 from django_nobroker.models import Attempt
@@ -90,6 +90,7 @@ class RunningTests(ManyCase, TransactionTestCase):
         self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 2)
         self.assertEqual(Attempt.objects.filter(message__contains="JobTimeout").count(), 2)
 
+    @tag("lengthy")
     def test_calls_are_smaller_after_a_timeout_and_end_after_a_second(self):
         def behave(items):
             raise JobTimeout
@@ -102,6 +103,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             work(max_jobs=30)
             self.assertEqual(self.sizes, sizes)
 
+    @tag("lengthy")
     def test_jobs_of_an_outage_stay_together_on_several_slots(self):
         self.does(raises(OSError()))
         self.put(tasks.plain, range(40))

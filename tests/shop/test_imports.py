@@ -104,6 +104,7 @@ class ImportTests(Shop, TestCase):
         self.assertEqual(decision.to, ["ada@customers.example"])
         self.assertIn(self.url, decision.body)
 
+    @tag("lengthy")
     def test_repaired_lookup_no_longer_counts_as_failed(self):
         self.upload(EMAILS[:1])
         with mock.patch.object(directory, "find_company", side_effect=Reject("Down.")):
@@ -115,6 +116,7 @@ class ImportTests(Shop, TestCase):
             self.assertEqual(self.run_jobs(), "REVIEW")
         self.assertNotContains(self.client.get(self.url), "failed")
 
+    @tag("lengthy")
     def test_report_says_that_it_is_cut(self):
         for count, notices in [(100, 0), (101, 1)]:
             self.upload(["nobody"] * count)
@@ -139,6 +141,7 @@ class ImportTests(Shop, TestCase):
         self.assertEqual((self.directory.lookups, upload.contacts.count()), (3, 0))
         self.assertEqual(Batch.about(upload)[0].progress().cancelled, 37)
 
+    @tag("lengthy")
     def test_batch_that_an_operator_cancels_is_removed_and_cannot_be_retried(self):
         upload = self.upload([f"user{number}@acme.example" for number in range(3)])
         with mock.patch.multiple(tasks, CHUNK_SIZE=1, CHUNKS_PER_TURN=1):

@@ -3,7 +3,7 @@
 from unittest import skipUnless
 
 from django.db import DatabaseError, OperationalError, ProgrammingError, connection
-from django.test import SimpleTestCase, TransactionTestCase, override_settings
+from django.test import SimpleTestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, policy, sql
 from django_nobroker.sql import migrating
@@ -48,6 +48,7 @@ class QuotedPhraseTests(Quiet, TransactionTestCase):
         self.assertFalse(sql.dialect(connection).is_full(errors[0]))
         self.assertFalse(migrating.is_missing_table_or_column(errors[0]))
 
+    @tag("lengthy")
     def test_constraint_error_uses_an_attempt(self):
         for phrase in PHRASES:
             with self.subTest(phrase):

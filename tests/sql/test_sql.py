@@ -153,6 +153,7 @@ class BatchTests(TestCase):
         self.assertEqual(settle.apply("default", [settle.acked(job)]), {job.id})
         self.assertEqual(Queue().get(id=job.id).fence, 0)
 
+    @tag("lengthy")
     def test_single_row_update_matches_the_batch_update(self):
         values = {"float": 0.5, "integer": 1, "text": "%s", "time": "2030-01-02 03:04:05.678"}
         for move in [one for one in vars(moves).values() if isinstance(one, sql.Transition)]:

@@ -61,6 +61,7 @@ class ReclaimTests(TransactionTestCase):
                 Attempt.objects.create(job=job, fence=n, number=n + 1, message=text)
                 Step.objects.create(job=job, name=str(n), kind="step", value=text)
 
+    @tag("lengthy")
     def test_sizes_include_attempts_and_steps(self):
         result = Queue().compact()
         self.assertGreater(result.bytes_before, 6_000_000)

@@ -168,6 +168,7 @@ class PolicyCheckTests(SimpleTestCase):
         with self.settings(NOBROKER={"GATES": gates, "OWN_GATES": "add"}):
             self.assertEqual(self.check("limit=Limit(1)"), "")
 
+    @tag("lengthy")
     def test_unique_task_in_an_ordered_queue_must_opt_out(self):
         with self.settings(NOBROKER={"GATES": {"ordered": "order:{ledger}"}}):
             self.assertRegex(self.check("unique=Unique()", "ledger"), "E071.*tasks.sample")

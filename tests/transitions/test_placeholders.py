@@ -7,7 +7,7 @@ from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Permission, User
 from django.db import connection, transaction
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Job, KeyTaken, Limit, Queue, QueueError, task
@@ -72,6 +72,7 @@ class JobIdTests(TestCase):
         self.assertEqual(stored("job_id"), ["digest:2", "digest:1", "digest:3"])
         self.assertEqual((results[1].id, batch.progress().total), (second.id, 3))
 
+    @tag("lengthy")
     def test_enqueue_many_does_the_same_as_single_calls(self):
         def history(enqueue_all, numbers):
             with transaction.atomic():

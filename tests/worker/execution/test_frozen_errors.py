@@ -3,7 +3,7 @@
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, policy
 from tests.support.work import Quiet, fresh, work
@@ -73,6 +73,7 @@ class FrozenErrorTests(Quiet, TransactionTestCase):
         job = fresh(job)
         return job.state, job.error_class.rpartition(".")[2]
 
+    @tag("lengthy")
     def test_dead_on_matches(self):
         async def coroutine(job):
             charge(job)

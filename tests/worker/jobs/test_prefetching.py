@@ -2,7 +2,7 @@
 
 from unittest import mock, skipUnless
 
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Limit, Queue, task, transitions
 from django_nobroker.tasks import SUPPORTED
@@ -129,6 +129,7 @@ class SaveTests(TestCase):
         group[1] = Completion(second, OSError(), 0.01)
         self.assertEqual(bench.completer._due_at(group), 0)
 
+    @tag("lengthy")
     def test_urgent_outcomes_do_not_wait_longer(self):
         large = "x" * (prefetching.LARGE_RESULT + 1)
         cases = {

@@ -104,6 +104,7 @@ class MessTests(Quiet, TransactionTestCase):
         # One for this test, one for the handlers, one for each part of the worker.
         self.assertLessEqual(len(found), 6)
 
+    @tag("lengthy")
     @skipIf(IS_PLAIN, "the plain ORM path asks no driver")
     def test_the_connection_is_kept_after_an_enqueue(self):
         def handler(job):
