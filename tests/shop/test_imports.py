@@ -106,15 +106,22 @@ class ImportTests(Shop, TestCase):
 
     @tag("lengthy")
     def test_repaired_lookup_no_longer_counts_as_failed(self):
-        self.upload(EMAILS[:1])
+        self.upload(EMAILS[:2])
         with mock.patch.object(directory, "find_company", side_effect=Reject("Down.")):
             self.run_jobs()
-        self.assertContains(self.client.get(self.url), "1 lookup failed")
-        self.assertEqual(Job.objects.filter(task=tasks.enrich.module_path).retry(), 1)
+        self.assertContains(self.client.get(self.url), "2 lookups failed")
+        lookups = Job.objects.filter(task=tasks.enrich.module_path)
+        lookups.retry()
         # The directory needn't know the company.
-        with mock.patch.object(directory, "find_company", return_value=""):
+        with mock.patch.object(directory, "find_company", side_effect=["", Reject("Down.")]):
             self.assertEqual(self.run_jobs(), "REVIEW")
+        self.assertContains(self.client.get(self.url), "1 lookup failed")
+        self.manager.post(f"{self.url}decide/", {"approve": ""})
+        self.run_jobs()
+        lookups.exclude(state="done").retry()
+        self.assertEqual(self.run_jobs(), "APPROVED")
         self.assertNotContains(self.client.get(self.url), "failed")
+        self.assertEqual(len(mail.outbox), 3)
 
     @tag("lengthy")
     def test_report_says_that_it_is_cut(self):
