@@ -5,7 +5,7 @@ from uuid import uuid4
 
 from django.contrib.auth.models import User
 from django.db.models import CharField, UUIDField
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -25,6 +25,7 @@ class ActionLogTests(AskingMixin, TestCase):
     def rows(self, **query):
         return self.client.get(LOG, query).context["rows"]
 
+    @tag("lengthy")
     def test_log_shows_the_user_action_and_jobs(self):
         jobs = dead(5)
         self.answer(self.ask("retry", jobs))
@@ -50,6 +51,7 @@ class ActionLogTests(AskingMixin, TestCase):
         self.assertContains(page, f"job {job.pk} in queue emails")
         self.assertNotContains(page, f"/{job.pk}/change/")
 
+    @tag("lengthy")
     @with_handler
     def test_actions_on_periodic_jobs_are_logged(self):
         self.client.post(ADD, filled())
@@ -80,6 +82,7 @@ class ActionLogTests(AskingMixin, TestCase):
                 self.assertIsNone(action_log._user_id(""))
                 self.assertIsNone(action_log._user_id("\0"))
 
+    @tag("lengthy")
     def test_older_entries_are_on_the_next_page(self):
         jobs = dead(7)
         self.answer(self.ask("retry", jobs))
@@ -91,6 +94,7 @@ class ActionLogTests(AskingMixin, TestCase):
                 query = page.context["older"]
         self.assertEqual(sorted(seen), sorted(str(job.pk) for job in jobs))
 
+    @tag("lengthy")
     def test_long_group_of_entries_continues_on_the_next_page(self):
         self.answer(self.ask("retry", dead(7)))
         with mock.patch.object(action_log, "MOST_READ", 5):
@@ -99,6 +103,7 @@ class ActionLogTests(AskingMixin, TestCase):
             [rest] = self.client.get(f"{LOG}?{page.context['older']}").context["rows"]
         self.assertEqual(rest["line"].count, 2)
 
+    @tag("lengthy")
     def test_invalid_query_parameters_are_ignored(self):
         self.assertContains(self.client.get(LOG), "No activity has been")
         for word in ("-1", "abc", "9" * 99, "\0"):
@@ -122,6 +127,7 @@ class ActionLogTests(AskingMixin, TestCase):
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.client.get(LOG).status_code, 403)
 
+    @tag("lengthy")
     def test_query_count_does_not_grow_with_entries(self):
         self.client.post(PAUSE)
         self.client.get(LOG)

@@ -3,6 +3,7 @@
 from io import StringIO
 
 from django.db.models import Q
+from django.test import tag
 from django.urls import reverse
 
 from django_nobroker import Batch, Job, Queue, policy
@@ -30,6 +31,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
         self.assertEqual((job.state, job.last_error, job.metadata), ("dead", "no luck", {}))
         self.assertContains(self.client.get(f"{JOBS}{job.pk}/change/"), "has cancelled its subject")
 
+    @tag("lengthy")
     def test_retry_all_leaves_it_out_and_says_so(self):
         question = self.press(self.client.get(CAUSES), 'value="retry"')
         self.assertIn(NOTE, question.context["caution"])
@@ -37,6 +39,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
         self.assertEqual(states(*self.jobs), ["ready", "dead"])
         self.assertContains(self.press(self.client.get(CAUSES), 'value="retry"'), NOTE)
 
+    @tag("lengthy")
     def test_retry_of_its_batch_leaves_it_out_and_says_so(self):
         url = reverse("admin:nobroker_batchrecord_act", args=[self.batch.id, "retry"])
         question = self.client.post(url)

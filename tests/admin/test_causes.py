@@ -157,6 +157,7 @@ class LikeTests(CauseCase):
         died_of(unpaid[0].last_error, queue="sync")
         self.assertEqual(self.listed(self.like(unpaid[0])), {job.pk for job in unpaid})
 
+    @tag("lengthy")
     def test_retrying_job_links_to_other_retries(self):
         jobs = fail(2, error=OSError("down"))
         fail(error=OSError("unpaid"))

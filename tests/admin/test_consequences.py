@@ -34,6 +34,7 @@ class ActionCase(PageTestCase):
 
 
 class DependantTests(ActionCase):
+    @tag("lengthy")
     def test_discard_counts_the_jobs_that_it_cancels(self):
         letter = self.dead()
         first = Queue("mail").enqueue(None, after=letter)
@@ -47,6 +48,7 @@ class DependantTests(ActionCase):
             admit()
         self.assertEqual(states(*waiting, clean_up), [*["cancelled"] * 3, "ready"])
 
+    @tag("lengthy")
     def test_cancel_on_a_jobs_page_counts_those_that_wait_for_its_batch(self):
         with Batch() as batch:
             member = Queue().enqueue(None, batch=batch)
@@ -57,6 +59,7 @@ class DependantTests(ActionCase):
         admit()
         self.assertEqual(states(mail), ["cancelled"])
 
+    @tag("lengthy")
     def test_cancelled_batch_says_so_and_its_retry_names_what_it_revives(self):
         batch = Batch(name="report")
         self.dead(batch=batch)
@@ -85,6 +88,7 @@ class DependantTests(ActionCase):
 
 
 class ResultTests(ActionCase):
+    @tag("lengthy")
     def test_retry_says_which_states_the_jobs_have(self):
         jobs = [*Queue().enqueue_many([1, 2], delay=HOUR), Queue().enqueue(3)]
         jobs.append(Queue().enqueue(4, limit=Limit(1, key="erp")))
@@ -102,6 +106,7 @@ class ResultTests(ActionCase):
         answer = self.confirm(self.ask(JOBS, "retry", second, other))
         self.assertContains(answer, f"1 job is ready again. 1 job {said}")
 
+    @tag("lengthy")
     def test_retried_job_is_not_called_dead_while_no_worker_runs(self):
         letter, said = self.dead(), "wait for this dead job"
         Queue("mail").enqueue(None, after=letter)
@@ -110,6 +115,7 @@ class ResultTests(ActionCase):
         Job.objects.dead().retry()
         self.assertNotContains(self.client.get(f"{JOBS}overview/"), said)
 
+    @tag("lengthy")
     def test_each_action_has_its_own_line_in_the_log(self):
         for queue in ("mail", "reports"):
             self.confirm(self.ask(LETTERS, "discard", self.dead(queue), self.dead(queue)))
@@ -150,6 +156,7 @@ class ExportTests(ActionCase):
 
 
 class FindingTests(ActionCase):
+    @tag("lengthy")
     def test_invalid_filter_selects_nothing_and_says_why(self):
         self.dead()
         for name in ("day", "cause", "batch", "after", "state", "skipped"):
@@ -175,6 +182,7 @@ class FindingTests(ActionCase):
         self.dead()
         self.assertContains(self.client.get(LETTERS), 'href="?queue=rare"')
 
+    @tag("lengthy")
     def test_ways_to_write_a_number_find_the_same_job(self):
         job, _ = Queue().enqueue_many([{"order_id": 12}, {"order_id": 123, "copies": 12}])
         for text in ("order 12", "order=12", "order: 12", "order 12.", "order:12"):

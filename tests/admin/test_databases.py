@@ -89,6 +89,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
         self.assertEqual(response.url, LETTERS)
         self.assertEqual(self.both_states(), [["dead"], ["ready"]])
 
+    @tag("lengthy")
     def test_discard_changes_only_its_database(self):
         self.answer(self.ask("discard", [self.letter], LETTERS, across=True))
         self.assertEqual(self.both_states(), [["dead"], []])

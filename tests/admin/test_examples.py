@@ -4,6 +4,7 @@ import re
 from unittest import mock
 
 from django.contrib import admin
+from django.test import tag
 from django.utils.html import strip_tags
 
 from django_nobroker import Queue
@@ -173,6 +174,7 @@ class CauseTests(QuestionCase):
         died_of(*(f"No {letter}" for letter in "abcdefghijkl"))
         self.assertIn("have 12 different causes. The largest 8 are shown.", self.ask())
 
+    @tag("lengthy")
     def test_chosen_cause_is_not_split(self):
         died_of(*(f"No order {number}" for number in range(12)))
         url = self.click(self.client.get(CAUSES), "No order").wsgi_request.get_full_path()

@@ -156,6 +156,7 @@ class CsvTests(TestCase):
         with mock.patch.object(DeadLetterAdmin, "actions", [actions.export_csv]):
             self.assertEqual(self.download().status_code, 403)
 
+    @tag("lengthy")
     def test_no_cell_is_a_formula_whichever_separator_is_assumed(self):
         for start in ("=", "+", "-", "@", " =", "\t=", "\r=", "a\n=", "a;=", 'a;"=', "a\t=", "a,="):
             text = f"{start}SUM(1)"

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from django.contrib.auth.models import User
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue, transitions
@@ -64,6 +64,7 @@ class FailingTests(TestCase):
             self.assertEqual(self.listed(), {job.pk for job in jobs})
             self.assertNotContains(self.client.get(FAILING), "were searched")
 
+    @tag("lengthy")
     def test_page_says_when_the_search_was_limited(self):
         fail(5)
         with mock.patch.object(scanning, "LOOKED_THROUGH", 3):
@@ -74,6 +75,7 @@ class FailingTests(TestCase):
             self.assertContains(self.client.get(JOBS, {"state": "failing"}), "Only the newest 3")
             self.assertEqual(len(self.listed(depth="all")), 5)
 
+    @tag("lengthy")
     def test_group_links_to_its_jobs_and_can_be_run_now(self):
         jobs = fail(2)
         fail(error=KeyError("x"))
@@ -90,6 +92,7 @@ class FailingTests(TestCase):
         self.client.post(url, {**dict(question.context["fields"])})
         self.assertEqual(Queue("emails").jobs.due().count(), 2)
 
+    @tag("lengthy")
     def test_job_list_shows_the_error_of_a_retrying_job(self):
         fail()
         later = Queue("emails").enqueue({}, delay=60)
@@ -117,6 +120,7 @@ class FailingTests(TestCase):
         self.client.force_login(staff("retry_job"))
         self.assertEqual(self.client.get(FAILING).status_code, 403)
 
+    @tag("lengthy")
     def test_query_count_does_not_grow_with_groups(self):
         fail()
         self.client.get(FAILING)

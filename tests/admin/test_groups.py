@@ -29,6 +29,7 @@ class GroupTests(TestCase):
         self.assertEqual([group.count for group in groups], [3, 1, 1])
         self.assertEqual((groups[0].first, groups[0].last), (first.finished_at, last.finished_at))
 
+    @tag("lengthy")
     def test_each_group_links_to_its_jobs(self):
         dead(2, task="shop.pay?&=")
         dead(3, error_class="")

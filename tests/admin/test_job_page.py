@@ -46,6 +46,7 @@ class JobPageTests(TestCase):
         response = self.client.get(page(job))
         return response, [entry for entry in response.context["timeline"].recent if entry.message]
 
+    @tag("lengthy")
     def test_attempts_with_one_error_are_one_entry_that_has_each_traceback(self):
         response, [entry] = self.failures(*[OSError(SCRIPT)] * 21)
         self.assertEqual(entry.what, "21 attempts failed")
@@ -65,6 +66,7 @@ class JobPageTests(TestCase):
         self.assertEqual(len(entries), 1)
         self.assertNotContains(response, "canary")
 
+    @tag("lengthy")
     def test_long_tracebacks_end_a_page_early_and_continue_on_the_next(self):
         job = Queue("emails").enqueue({})
         Attempt.objects.bulk_create(
@@ -192,6 +194,7 @@ class JobPageTests(TestCase):
         self.assertEqual(whole.content.decode(), long)
         self.assertIn("attachment", whole["Content-Disposition"])
 
+    @tag("lengthy")
     def test_all_attempts_can_be_seen_a_page_at_a_time(self):
         job = Queue("emails").enqueue({})
         Attempt.objects.bulk_create(

@@ -15,6 +15,7 @@ class LiveTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job", "pause_queue"))
 
+    @tag("lengthy")
     def test_a_list_refreshes_with_one_query_until_its_jobs_finish(self):
         Queue().enqueue_many(range(20))
         url = self.client.get(reverse("admin:nobroker_job_changelist")).context["cl"].live_url

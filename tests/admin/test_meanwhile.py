@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -38,6 +38,7 @@ class ChangedJobTests(AskingMixin, TestCase):
             self.client.post(reverse("admin:nobroker_job_act", args=[job.pk, "retry"]))
         self.assertEqual(self.states(), ["dead"])
 
+    @tag("lengthy")
     def test_discard_spares_a_job_that_has_died_again_since_the_confirmation(self):
         jobs = dead(3)
         question = self.ask("discard", jobs)

@@ -378,6 +378,7 @@ class PermissionTests(PageTestCase):
             with mock.patch.object(pages, "has_view_permission", return_value=False):
                 self.assertNotContains(self.client.get(URL), text)
 
+    @tag("lengthy")
     def test_hidden_workers_are_not_counted(self):
         add_worker()
         self.assertEqual(self.client.get(URL).context["workers"]["online"], 1)

@@ -24,6 +24,7 @@ class PageTests(TestCase):
                 self.assertEqual(self.client.get(url).status_code, 200)
                 self.assertEqual(self.client.get(f"{url}add/").status_code, 403)
 
+    @tag("lengthy")
     @override_settings(USE_TZ=False, TIME_ZONE="Asia/Shanghai")
     def test_every_page_opens_without_use_tz(self):
         self.client.force_login(staff("view_job"))

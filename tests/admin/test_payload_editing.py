@@ -47,6 +47,7 @@ class PayloadEditingTests(TestCase):
         self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="bob"))
         self.assertNotContains(self.client.get(page(self.job, "payload")), "Secrets are shown as")
 
+    @tag("lengthy")
     def test_own_time_limit_is_shown_previewed_and_changed(self):
         alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
         self.assertContains(self.client.get(page(self.job, "payload")), 'value="30">')
@@ -138,6 +139,7 @@ class PayloadEditingTests(TestCase):
                 self.assertNotContains(answer, "<script>alert(")
         self.assertEqual(fresh(self.job).payload["to"], "ann")
 
+    @tag("lengthy")
     def test_concurrent_changes_are_not_overwritten(self):
         changes = {
             "edited": lambda jobs: transitions.edit(jobs, payload_text='{"to": "eve"}'),
@@ -173,6 +175,7 @@ class PayloadEditingTests(TestCase):
         self.post(self.form(), payload='{"to": 1}', save="yes")
         self.assertEqual(fresh(self.job).payload, {"to": 1})
 
+    @tag("lengthy")
     def test_large_or_cancelled_job_cannot_be_edited(self):
         for change in ({"payload_text": '"%s"' % ("x" * 600_000)}, {"state": "cancelled"}):
             alter(self.job, **change)

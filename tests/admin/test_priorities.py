@@ -2,6 +2,8 @@
 
 from unittest import mock
 
+from django.test import tag
+
 from django_nobroker import Job, Limit, Queue
 from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import plans
@@ -29,6 +31,7 @@ class PriorityTests(Quiet, PageTestCase):
         self.assertContains(self.change(-5), "The priority of 2 jobs was changed.")
         self.assertEqual(self.priorities(), [-5, 0, -5])
 
+    @tag("lengthy")
     def test_blocked_job_moves_up_in_line_but_keeps_its_limit(self):
         queue = Queue()
         for name in ("first", "second", "urgent"):
@@ -49,6 +52,7 @@ class PriorityTests(Quiet, PageTestCase):
         self.assertContains(self.press(progress, "plan"), "The priority of 3 jobs was changed.")
         self.assertEqual(self.priorities(), [-5, -5, -5, 0])
 
+    @tag("lengthy")
     def test_invalid_priority_changes_nothing(self):
         Queue().enqueue(1)
         for priority in ("", "high", 101):

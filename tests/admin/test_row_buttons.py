@@ -195,6 +195,7 @@ class AccessTests(RowCase):
         with mock.patch.object(DeadLetterAdmin, "actions", [*DeadLetterAdmin.actions, discard]):
             self.assertEqual([name for name, _ in row_buttons(self.client.get(LETTERS))], ["retry"])
 
+    @tag("lengthy")
     def test_button_works_with_the_columns_list_and_template_of_a_subclass(self):
         with mock.patch.multiple(
             DeadLetterAdmin,

@@ -117,12 +117,14 @@ class AttemptTests(SearchCase):
         self.assert_finds([job], "try later", "smtplib.busy", "no route")
         self.assertContains(self.client.get(JOBS, {"q": "zz"}), "the errors of all attempts")
 
+    @tag("lengthy")
     @mock.patch.object(scanning, "MASKED", 2)
     def test_jobs_that_never_failed_do_not_use_up_the_search_of_errors(self):
         job = ended(wrapped("No route"))
         Queue().enqueue_many(range(3))
         self.assert_finds([job], "no route")
 
+    @tag("lengthy")
     @mock.patch.object(summaries, "BUDGET", summaries.MAX_FETCHED)
     def test_recovered_jobs_with_large_payloads_do_not_end_the_search(self):
         older = ended(Failure("X", "outage"), payload={"name": "Ann"})
@@ -318,6 +320,7 @@ class FailureTimeTests(SearchCase):
         self.assertEqual(self.listed(failed_before="2026-01-31T02:00"), [around])
         self.assertContains(self.client.get(JOBS, self.HOUR), "Attempt failed before:")
 
+    @tag("lengthy")
     @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
     def test_page_says_if_the_period_may_have_older_attempts(self):
         old, new = self.failed(1), self.failed(20, 21)

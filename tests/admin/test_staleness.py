@@ -4,6 +4,7 @@ import re
 from html import unescape
 
 from django.contrib.admin.utils import quote
+from django.test import tag
 
 from django_nobroker import Limit, Queue, transitions
 from django_nobroker.db.clock import Ahead
@@ -29,6 +30,7 @@ class StalenessTests(PageTestCase):
         url = unescape(re.search(r' action="(.*?)"', form)[1])
         return self.client.post(url, fields | typed, follow=True)
 
+    @tag("lengthy")
     def test_throttle_from_an_old_page_keeps_a_colleagues_pause(self):
         old = self.client.get(TASK)
         transitions.pause_task("default", add, by="bob")
@@ -37,6 +39,7 @@ class StalenessTests(PageTestCase):
         self.assertTrue(held_tasks("default")[add.module_path].is_paused)
         self.assertContains(self.submit(answer, "Throttle", count=2), "Throttled to 2")
 
+    @tag("lengthy")
     def test_old_page_of_a_queue_keeps_a_newer_pause(self):
         Queue("mail").pause(600)
         old = self.client.get(QUEUE)
@@ -45,6 +48,7 @@ class StalenessTests(PageTestCase):
             self.assertContains(self.submit(old, label, seconds=5), CHANGED)
         self.assertIsNone(QueueControl.objects.get().paused_until)
 
+    @tag("lengthy")
     def test_buttons_of_the_overview_apply_once(self):
         Queue().enqueue(None, limit=Limit(1, key="erp"))
         pauses = {
@@ -60,6 +64,7 @@ class StalenessTests(PageTestCase):
                 self.assertNotContains(self.submit(self.client.get(OVERVIEW), label), CHANGED)
                 self.assertNotContains(self.client.get(OVERVIEW), ">Resume")
 
+    @tag("lengthy")
     def test_key_that_jobs_keep_pausing_can_be_paused(self):
         Queue().enqueue(None, limit=Limit(1, key="erp"))
         change_keys("default", ["limit:erp"], paused_until=Ahead(60), paused_by="job 1")
@@ -101,6 +106,7 @@ class StalenessTests(PageTestCase):
         self.assertContains(self.submit(page, "Pause"), "Nothing was done because your login")
         self.assertEqual(held_tasks("default"), {})
 
+    @tag("lengthy")
     def test_login_required_middleware_drops_the_action_and_leads_back_to_its_page(self):
         middleware = "django.contrib.auth.middleware.LoginRequiredMiddleware"
         self.enterContext(self.modify_settings(MIDDLEWARE={"append": middleware}))

@@ -60,6 +60,7 @@ class TaskPageTests(TestCase):
         count_attempts(TASK, done=[1] * 4)
         self.assertIn("Failure rate 0% day before: 100%", text(self.client.get(PAGE)))
 
+    @tag("lengthy")
     def test_figures_stand_beside_those_of_the_period_before(self):
         count_attempts(TASK, done=[1] * 12_000, at=hours_ago(30))
         count_attempts(TASK, done=[4] * 12_000)
@@ -109,6 +110,7 @@ class TaskPageTests(TestCase):
         count_attempts("another.task", TASK, failed=1)
         self.assertRegex(text(self.client.get(PAGE)), "“.others.”.*Failed attempts – ")
 
+    @tag("lengthy")
     def test_charts_show_a_slowdown_and_link_to_the_jobs_of_each_interval(self):
         old, new = finished(ago=50_000), finished(ran=3)
         finished(task="other.task")
@@ -122,6 +124,7 @@ class TaskPageTests(TestCase):
         lists = [self.client.get(url).context["cl"].result_list for url in urls]
         self.assertEqual(lists, [[old], [new]])
 
+    @tag("lengthy")
     def test_handler_links_to_the_jobs_of_all_its_queues(self):
         jobs = [Queue(name).enqueue(1) for name in "abc"]
         for queues in ("a", "ab"):

@@ -111,6 +111,7 @@ class SecretTests(Case):
         self.assertContains(self.page(repeating), "requires the permission to view masked values")
         self.assertNotContains(self.page(plain), "requires the permission")
 
+    @tag("lengthy")
     def test_log_names_a_job_by_its_number_and_task(self):
         job = self.dead(job_id="offer-ann@example.org")
         alter(job, task="shop.offer")
@@ -128,6 +129,7 @@ class SecretTests(Case):
 
 
 class MeantimeTests(Case):
+    @tag("lengthy")
     def test_cancel_from_a_list_spares_a_job_that_has_started_since(self):
         running, starting, waiting = Queue().enqueue_many(range(3))
         Queue().lease_one()
@@ -136,6 +138,7 @@ class MeantimeTests(Case):
         self.assertContains(self.confirm(question), f"1 job was skipped because it {CHANGED}")
         self.assertEqual(states(running, starting, waiting), ["cancelled", "leased", "cancelled"])
 
+    @tag("lengthy")
     def test_discard_spares_a_job_that_a_colleague_has_corrected(self):
         job, other = self.dead(), self.dead()
         questions = [self.ask(LETTERS, "discard", job, other)]
@@ -158,6 +161,7 @@ class MeantimeTests(Case):
         self.confirm(self.client.post(LETTERS, row_buttons(answer)["discard", job.pk]))
         self.assertFalse(Job.objects.exists())
 
+    @tag("lengthy")
     def test_schedule_is_not_saved_over_a_newer_change(self):
         schedule("report", add, args=[1, 2], every=HOUR)
         old = self.client.get(SCHEDULE)
@@ -176,6 +180,7 @@ class MeantimeTests(Case):
 
 
 class TruthTests(Case):
+    @tag("lengthy")
     def test_figure_of_failed_jobs_opens_those_that_have_not_recovered(self):
         queue = Queue(max_attempts=2)
         queue.enqueue_many(range(16))
@@ -197,6 +202,7 @@ class TruthTests(Case):
             answer = self.submit(self.confirm(question), "Continue")
         self.assertContains(answer, "6 jobs were cancelled.")
 
+    @tag("lengthy")
     def test_cancelled_job_that_still_runs_is_stopping_and_takes_its_slot(self):
         job = stop_one()
         overview = self.client.get(f"{JOBS}overview/")
@@ -229,6 +235,7 @@ class TruthTests(Case):
             question = self.ask(LETTERS, action, letter)
             self.assertContains(question, f"will start once nothing else holds {named}")
 
+    @tag("lengthy")
     def test_cancelled_batch_offers_only_the_retry_that_revives_it(self):
         with Batch() as batch:
             Queue().enqueue(None, batch=batch)
@@ -240,6 +247,7 @@ class TruthTests(Case):
         batch.jobs.delete()
         self.assertContains(self.submit(self.client.get(url), "Retry…"), "revives 1 cancelled job")
 
+    @tag("lengthy")
     def test_timeline_of_a_job_that_has_never_failed_shows_who_did_what(self):
         job = Queue().enqueue(None, delay=HOUR)
         self.confirm(self.submit(self.page(job), "Cancel…"))
@@ -284,6 +292,7 @@ class TruthTests(Case):
         said = "Discard (queues files, mail; filter error=builtins.OSError, q=…)"
         self.assertEqual((row["line"].what, row["line"].count), (said, 3))
 
+    @tag("lengthy")
     def test_timed_pause_shows_its_end_and_can_be_made_endless(self):
         letter, waiting = self.dead(), Queue().enqueue(None)
         Queue().pause(180)
@@ -293,6 +302,7 @@ class TruthTests(Case):
         self.submit(self.client.get(f"{ROOT}queuecontrol/default/change/"), "Remove end")
         self.assertIsNone(QueueControl.objects.get().paused_until)
 
+    @tag("lengthy")
     @override_settings(NOBROKER={"QUEUES": {"qa": {"GATES": {"rate": Rate(5, key="qa-api")}}}})
     def test_declared_key_is_found_in_any_case_and_paused_ahead_of_its_jobs(self):
         search = f"{ROOT}keycontrol/?q=QA-API"

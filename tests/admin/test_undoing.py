@@ -46,12 +46,14 @@ class UndoTests(Quiet, PageTestCase):
         self.assertEqual(self.days(), [0, 30, 0, 30])
         self.assertEqual(len(Queue().lease(9)), 2)
 
+    @tag("lengthy")
     def test_page_of_a_job_puts_it_back_and_says_so(self):
         for job, notes in zip(self.cancelled(), (0, 1), strict=True):
             page = self.press(self.client.get(f"{JOBS}{job.pk}/change/"), "Retry")
             self.assertContains(page, "keeps its scheduled time", count=notes)
         self.assertEqual(self.days(), [0, 30])
 
+    @tag("lengthy")
     def test_resumed_batch_keeps_the_times_of_members_and_dependants(self):
         batch = Batch()
         Queue().enqueue(1, delay=30 * DAY, batch=batch)
@@ -61,6 +63,7 @@ class UndoTests(Quiet, PageTestCase):
         self.confirm(self.press(page, "Resume"))
         self.assertEqual(self.days(), [30, 40])
 
+    @tag("lengthy")
     def test_job_that_was_cancelled_by_its_parent_keeps_its_time(self):
         parent = Queue().enqueue(1)
         Queue().enqueue(2, delay=30 * DAY, after=parent)
@@ -90,6 +93,7 @@ class UndoTests(Quiet, PageTestCase):
         said = "2 jobs are ready again. 3 jobs are waiting at their gates."
         self.assertContains(self.confirm(question), said)
 
+    @tag("lengthy")
     def test_backoff_is_not_kept(self):
         Queue().enqueue(1)
         Queue().nack(Queue().lease_one(), delay=2 * DAY)
@@ -98,6 +102,7 @@ class UndoTests(Quiet, PageTestCase):
         self.confirm(question)
         self.assertEqual(self.days(), [0])
 
+    @tag("lengthy")
     def test_message_for_a_cancelled_job_wakes_it_only_if_it_was_waiting(self):
         results = [
             approve.enqueue(),
