@@ -22,7 +22,7 @@ from ..models import DeadLetter, Job, State
 from ..reports.formatting import number
 from ..reports.jobs import counts
 from ..reports.jobs.counts import JobCount
-from ..reports.jobs.states import STOPPING, Status, stored_as, stored_state
+from ..reports.jobs.states import CONDITIONS, STOPPING, Status, stored_as, stored_state
 from . import databases
 from .changelist import filters, scanning
 from .display import cells
@@ -79,7 +79,8 @@ class Table:
         value, state = key
         column, jobs = self._columns[state], self._counts[value][state]
         query = {**self._by.query(value), **column.filters}
-        if column.needs_full_scan or (jobs > scanning.LOOKED_THROUGH and not column.counts_all):
+        is_long = jobs > scanning.LOOKED_THROUGH and not column.counts_all
+        if is_long or column.needs_full_scan:
             query[scanning.DEPTH] = "all"
         return Number(jobs, column.or_more, column.url and f"{column.url}?{urlencode(query)}")
 
@@ -140,17 +141,16 @@ class Lists:
     def _count(self, table: Table, stored: State, states: Sequence[str]) -> None:
         by, (jobs, url) = table._by, self._jobs(stored)
         limit, is_letters = scanning.scan_limit(self.request), jobs.model is DeadLetter
-        matches = {state: filters.ByState.match(self.request, jobs, state) for state in states}
-        is_indexed, window = by.has_index(stored), None
+        conditions = {state: self._condition(jobs, state) for state in states}
+        is_indexed, window = by.has_index(jobs.model, stored), None
         if len(states) == 1:
-            jobs = jobs.filter(matches[states[0]].condition)
+            jobs, conditions = jobs.filter(*conditions.values()), dict.fromkeys(states, Q())
         else:
             jobs = jobs.filter(stored_as([stored]))
         # Few jobs are running or stopping.
         if limit and not is_indexed and stored in (State.READY, State.DEAD):
             order = ["-id"] if stored == State.READY else ["-finished_at", "-id"]
             window = scanning.newest(jobs.order_by(*order), limit)
-        conditions = {state: matches[state].condition if states[1:] else Q() for state in states}
         rows = jobs.filter(window or Q()).order_by().values(*by.columns)
         total = 0
         for row in rows.annotate(**_counts(jobs, conditions)):
@@ -160,9 +160,19 @@ class Lists:
         needs_full_scan = not limit or (total > limit and not is_indexed)
         for state in states:
             given = {} if is_letters else {"state": state}
-            or_more = window is not None or matches[state].is_cut
-            counts_all = is_letters and is_indexed
-            table._columns[state] = _Column(url, given, or_more, needs_full_scan, counts_all)
+            table._columns[state] = _Column(
+                url,
+                given,
+                or_more=window is not None,
+                needs_full_scan=needs_full_scan or state == Status.RETRYING,
+                counts_all=is_letters and is_indexed,
+            )
+
+    def _condition(self, jobs: Any, state: str) -> Q:
+        if state == Status.RETRYING:
+            # Its filter would first search for the retries, and finds all only in a full scan.
+            return CONDITIONS[state]
+        return filters.ByState.match(self.request, jobs, state).condition
 
     def in_batch(
         self, batch: str, selections: Mapping[str, Mapping[str, str]]
@@ -172,7 +182,7 @@ class Lists:
         conditions = dict.fromkeys(selections, Q())
         for name, given in selections.items():
             if "state" in given:
-                conditions[name] &= filters.ByState.match(self.request, jobs, given["state"])[0]
+                conditions[name] &= self._condition(jobs, given["state"])
             if "skipped" in given:
                 conditions[name] &= filters.BySkipped.condition(given["skipped"])
         found = filters.ByBatch.narrow(jobs, batch).aggregate(**_counts(jobs, conditions))

@@ -43,7 +43,7 @@ class TaskPageTests(TestCase):
     def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
-        with self.assertNumQueries(16 + BAR_QUERIES):
+        with self.assertNumQueries(14 + BAR_QUERIES):
             self.assertContains(self.client.get(LIST), f'href="{PAGE}"')
         counts = "Ready 1 Scheduled 1 Retrying 1 Blocked 1 Running 1 Dead 1"
         self.assertIn(counts, text(self.client.get(PAGE)))
