@@ -104,7 +104,7 @@ class BaseAdmin(_Base):
         response = super().history_view(request, logged_id, *args, **kwargs)
         # For a missing object, the response is a redirect.
         for entry in getattr(response, "context_data", {}).get("action_list", ()):
-            entry.change_message = journal.without_values(entry.change_message)
+            entry.change_message = journal.as_shown(entry.change_message)
         return response
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:

@@ -100,8 +100,8 @@ class SecretTests(Site, TestCase):
     def test_repeated_password_is_on_no_page_before_or_after_an_edit(self):
         jobs = [self.job, self.repeating("small"), self.repeating("large", "x " * 20_000)]
         # A dead job holds no slot, so its keys are listed only while another job waits there.
-        for name in ("small", "large"):
-            Queue("mail").enqueue(jobs[1].payload, **self.gates(name))
+        for name, job in zip(("small", "large"), jobs[1:], strict=True):
+            Queue("mail").enqueue(job.payload, **self.gates(name))
         admit()
         urls = {url for job in jobs for url in self.urls(job)} | self.key_urls()
         kinds = Ticket.objects.filter(gate__contains=PASSWORD).values_list("kind", flat=True)

@@ -63,5 +63,5 @@ class BatchTests(BrowserTestCase):
             str(Job.objects.dead().get().pk)
         )
         page.go_back()
-        page.get_by_role("link", name="997 more").click()
+        page.locator(".nobroker-rest", has_text="997 more").get_by_role("link").click()
         self.see(page.locator("#content")).to_contain_text("1000 jobs")

@@ -26,7 +26,7 @@ from ...tasks.databases import job_databases
 from ...values.keys import whole_number_in
 from .. import databases
 from ..base import sees_secrets
-from .journal import MOST_READ, as_written, masked_name, without_values
+from .journal import MOST_READ, as_shown, as_written, masked_name
 
 if TYPE_CHECKING:
     from ..detail.job_page import JobPage
@@ -66,7 +66,7 @@ class Line:
     def what(self) -> str:
         """The change message; only its first sentence for a bulk action."""
         # Django's delete view logs no message.
-        message = without_values(self.entry.get_change_message()) or _("Deleted.")
+        message = as_shown(self.entry.get_change_message()) or _("Deleted.")
         return message if self.count == 1 else message.partition(". ")[0]
 
     @property

@@ -101,7 +101,7 @@ def stored_time(time: datetime) -> str:
     return f"{time.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def without_values(message: str) -> str:
+def as_shown(message: str) -> str:
     """Return a message to show: with local times, and without an earlier release's values."""
     return _TIME.sub(_local_time, _DIFF.sub("", message))
 

@@ -115,7 +115,7 @@ def _with_changes(
         at = change.action_time.astimezone(UTC)
         newer = _count_newer(entries, at)
         if (is_first or newer) and (is_last or newer < len(entries)):
-            what = journal.without_values(change.change_message)
+            what = journal.as_shown(change.change_message)
             when = moment(at, now)
             entries.insert(newer, TimelineEntry(when=when, what=what, worker=str(change.user)))
     return entries
