@@ -125,20 +125,20 @@ class Lists:
         urls[Status.DEAD] = self.url("deadletter_groups")
         return {str(state): Number(*count, urls[state]) for state, count in found.items()}
 
-    def table(self, by: type[filters.OneOf], states: Iterable[str]) -> Table:
+    def table(self, by: type[filters.OneOf], states: Iterable[str], **columns: str) -> Table:
         """Count the jobs in these states for each value of a filter, with a query per stored state.
 
         If no index serves the filter, only the newest jobs of a stored state are counted. The scan
-        window of each list contains those.
+        window of each list contains those. A page about one value gives its `columns`.
         """
         table, groups = Table(by), defaultdict(list)
         for state in states:
             groups[stored_state(state)].append(state)
         for stored, shown in groups.items():
-            self._count(table, stored, shown)
+            self._count(table, stored, shown, Q(**columns))
         return table
 
-    def _count(self, table: Table, stored: State, states: Sequence[str]) -> None:
+    def _count(self, table: Table, stored: State, states: Sequence[str], scope: Q) -> None:
         by, (jobs, url) = table._by, self._jobs(stored)
         limit, is_letters = scanning.scan_limit(self.request), jobs.model is DeadLetter
         conditions = {state: self._condition(jobs, state) for state in states}
@@ -151,7 +151,7 @@ class Lists:
         if limit and not is_indexed and stored in (State.READY, State.DEAD):
             order = ["-id"] if stored == State.READY else ["-finished_at", "-id"]
             window = scanning.newest(jobs.order_by(*order), limit)
-        rows = jobs.filter(window or Q()).order_by().values(*by.columns)
+        rows = jobs.filter(scope, window or Q()).order_by().values(*by.columns)
         total = 0
         for row in rows.annotate(**_counts(jobs, conditions)):
             value = by.value_of(*map(row.pop, by.columns))

@@ -43,7 +43,7 @@ def detail_view(
     """Show one queue, with what was done in it in the last hour and the last day."""
     alias = databases.current()
     facts = health.Facts(alias, depth=health.Depth.QUEUE_PAGE)
-    table = Lists(pages.admin_site, request).table(ByQueue, STATES)
+    table = Lists(pages.admin_site, request).table(ByQueue, STATES, queue=name)
     queue = facts.queue(name)
     hour = queue.hour or activity.of_queue(alias, name, periods.HOUR)
     day = activity.of_queue(alias, name, periods.DAY_IN_QUARTER_HOURS)

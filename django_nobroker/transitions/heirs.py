@@ -16,6 +16,7 @@ from django.db import connections
 from django.db.models import Exists, OuterRef, Q
 
 from .. import sql
+from ..db.clock import Now
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from ..values.chunks import chunked
 from . import duplicates
@@ -46,7 +47,27 @@ def find(removed: JobQuerySet, locked: list[int]) -> list[Succession]:
     columns = "state", "gated", "priority", "available_at", "expires_at"
     survivors = {job.pk: job for job in dialect.with_ids(idle, [*keys]).only(*columns)}
     merged = _duplicates(removed.db, {pk: keys[pk] for pk in survivors}, but=removed)
-    return [_succession(survivors[pk], wanted) for pk, wanted in merged.items()]
+    free = _lock(removed.db, sorted(chain(*merged.values())))
+    merged = {pk: [one for one in wanted if one in free] for pk, wanted in merged.items()}
+    return [_succession(survivors[pk], wanted) for pk, wanted in merged.items() if wanted]
+
+
+def _lock(alias: str, ids: list[int]) -> set[int]:
+    """Lock those of these duplicates that are still wanted, and return them.
+
+    A locked one is being removed too. Waiting for it could deadlock with that transaction.
+    """
+    dialect, free = sql.dialect(connections[alias]), set[int]()
+    is_alive = Q(expires_at=None) | Q(expires_at__gt=Now())
+    wanted = Job.objects.using(alias).filter(~IS_MARKED, is_alive, merged_into__isnull=False)
+
+    def collect(locked: list[int]) -> int:
+        free.update(dialect.with_ids(wanted, locked).values_list("pk", flat=True))
+        return 0
+
+    for chunk in chunked(ids, duplicates.CHUNK):
+        dialect.change_locked(wanted, chunk, collect, skip_locked=True, reads_other_jobs=False)
+    return free
 
 
 def release(alias: str, ids: list[int]) -> None:

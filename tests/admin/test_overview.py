@@ -324,7 +324,9 @@ class FindingTests(PageTestCase):
             Minute.objects.create(queue=queue, minute=start, done=10, failed=3, dead=1)
         for period in ("hour", "day", EVIL):
             page = self.client.get(URL, {"period": period})
-            self.assertRegex(page.text, "failed_before=[^>]*><rect.*?: dead 2, retried 4, done 20<")
+            self.assertRegex(
+                page.text, "failed_before=[^>]*><rect.*?: dead 2, retried 4, done 20\\nClick"
+            )
 
 
 class OnlyOrders(JobAdmin):

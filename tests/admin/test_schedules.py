@@ -257,6 +257,15 @@ class FormTests(TestCase):
         self.assertContains(shown, "&lt;ann&gt;:")
         self.assertNotContains(shown, "hunter2")
 
+    def test_secret_that_the_subject_repeats_cannot_be_replaced(self):
+        add(payload_text='{"token": "hunter2hunter2"}', job_subject="device:hunter2hunter2")
+        form = filled(payload_text='{"token": "another-secret"}')
+        self.assertContains(self.client.post(page("sync"), form), "repeated in subject")
+        self.client.force_login(staff("view_job", "change_schedule"))
+        self.assertContains(self.client.get(page("sync")), "permission to view masked values")
+        self.assertEqual(self.client.post(page("sync"), form).status_code, 403)
+        self.assertIn("hunter2", Schedule.objects.get().payload_text)
+
     def test_schedules_from_settings_are_read_only(self):
         add(from_settings=True)
         self.assertNotContains(self.client.get(page("sync")), "s3cret")

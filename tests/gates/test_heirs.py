@@ -4,10 +4,13 @@ from functools import partial
 from itertools import product
 
 from django.contrib.auth.models import Group
+from django.db import connection, transaction
 from django.db.models import Q
-from django.test import TestCase, tag
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Job, Unique, forget, send
+from django_nobroker.db.clock import Now
+from tests.support.elsewhere import elsewhere
 from tests.support.preparing import also_prepared
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -136,6 +139,24 @@ class HeirTests(GatesMixin, TestCase):
                     admit()
                 self.run_later()
 
+    def test_duplicate_that_was_cancelled_by_its_payload_is_no_heir(self):
+        self.merge("ab")
+        Job.objects.filter(payload_text='"b"').cancel()
+        about("a").cancel()
+        self.run_later()
+
+    def test_expired_duplicate_is_no_heir(self):
+        _, duplicate = self.merge("ab")
+        rows(duplicate).update(expires_at=Now())
+        about("a").cancel()
+        self.run_later()
+
+    def test_alternative_about_states_leaves_other_duplicates_wanted(self):
+        self.merge("ab")
+        Job.objects.filter(Q(subject="z") | Q(state="leased", attempts=1)).cancel()
+        about("a").cancel()
+        self.run_later("b")
+
     def test_cancelling_by_id_or_queue_ends_the_work(self):
         for remove in (lambda jobs: rows(jobs[0]).cancel(), lambda jobs: self.queue.jobs.cancel()):
             remove(self.merge("ab"))
@@ -153,3 +174,17 @@ class HeirTests(GatesMixin, TestCase):
         about("b").cancel()
         self.assertTrue(rows(duplicate).get().error_class.endswith(".JobMerged"))
         self.run_later("a")
+
+
+class RaceTests(GatesMixin, TransactionTestCase):
+    def test_duplicate_that_another_transaction_is_cancelling_is_no_heir(self):
+        if connection.vendor == "sqlite":
+            self.skipTest("SQLite has one writer: all wait for it")
+        for name in "abc":
+            self.queue.enqueue(name, subject=name, unique=Unique(key="statement"), delay=HOUR)
+        admit()
+        with transaction.atomic():
+            about("b").cancel()
+            # It doesn't wait for this transaction, which could be waiting for it.
+            self.assertEqual(elsewhere(about("a").cancel), 1)
+        self.assertEqual([job.subject for job in Job.objects.filter(state="ready")], ["c"])

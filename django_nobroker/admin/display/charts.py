@@ -180,6 +180,8 @@ def _ticks(starts: Sequence[datetime]) -> list[tuple[str, str]]:
 def _column(place: int, label: str, text: str, url: str) -> SafeString:
     """Return the area that shows a tooltip, as a link if there is a URL."""
     rect = '<rect x="{}" width="{}" height="{}"><title>{}</title></rect>'
+    if url:
+        text += "\n" + _("Click to list the jobs that are still stored.")
     area = format_html(rect, place * STEP, STEP, HEIGHT, text)
     # No tab stops: the table below the charts has the same links.
     link = '<a href="{}" aria-label="{}" tabindex="-1">{}</a>'
