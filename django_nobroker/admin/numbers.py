@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlencode
 
 from django.db.models import Count, Model, Q
@@ -22,10 +22,25 @@ from ..models import DeadLetter, Job, State
 from ..reports.formatting import number
 from ..reports.jobs import counts
 from ..reports.jobs.counts import JobCount
-from ..reports.jobs.states import CONDITIONS, STOPPING, Status, stored_as, stored_state
+from ..reports.jobs.states import (
+    CONDITIONS,
+    DELAYED,
+    DUE,
+    STOPPING,
+    Status,
+    stored_as,
+    stored_state,
+)
 from . import databases
 from .changelist import filters, scanning
 from .display import cells
+
+if TYPE_CHECKING:
+    from ..reports.statistics.stats import Snapshot
+
+# The states whose jobs are counted for each queue.
+IN_LANES = (DUE, DELAYED, Status.BLOCKED)
+OF_QUEUES = (*IN_LANES, Status.RUNNING, STOPPING, Status.DEAD)
 
 
 class Number(NamedTuple):
@@ -50,11 +65,11 @@ class _Column(NamedTuple):
 
     url: str
     filters: Mapping[str, str]
-    or_more: bool
+    or_more: bool = False
     # Whether the lists need a full scan to reach all jobs that were counted.
-    needs_full_scan: bool
+    needs_full_scan: bool = False
     # Whether a list shows any number of jobs without one.
-    counts_all: bool
+    counts_all: bool = False
 
 
 @dataclass
@@ -64,6 +79,8 @@ class Table:
     _by: type[filters.OneOf]
     _columns: dict[str, _Column] = field(default_factory=dict)
     _counts: defaultdict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    # The values and states whose own count has stopped at a limit.
+    _capped: set[tuple[str, str]] = field(default_factory=set)
 
     @property
     def values(self) -> set[str]:
@@ -82,7 +99,8 @@ class Table:
         is_long = jobs > scanning.LOOKED_THROUGH and not column.counts_all
         if is_long or column.needs_full_scan:
             query[scanning.DEPTH] = "all"
-        return Number(jobs, column.or_more, column.url and f"{column.url}?{urlencode(query)}")
+        or_more = column.or_more or key in self._capped
+        return Number(jobs, or_more, column.url and f"{column.url}?{urlencode(query)}")
 
 
 @dataclass
@@ -125,20 +143,37 @@ class Lists:
         urls[Status.DEAD] = self.url("deadletter_groups")
         return {str(state): Number(*count, urls[state]) for state, count in found.items()}
 
-    def table(self, by: type[filters.OneOf], states: Iterable[str], **columns: str) -> Table:
+    def table(self, by: type[filters.OneOf], states: Iterable[str]) -> Table:
         """Count the jobs in these states for each value of a filter, with a query per stored state.
 
         If no index serves the filter, only the newest jobs of a stored state are counted. The scan
-        window of each list contains those. A page about one value gives its `columns`.
+        window of each list contains those.
         """
         table, groups = Table(by), defaultdict(list)
         for state in states:
             groups[stored_state(state)].append(state)
         for stored, shown in groups.items():
-            self._count(table, stored, shown, Q(**columns))
+            self._count(table, stored, shown)
         return table
 
-    def _count(self, table: Table, stored: State, states: Sequence[str], scope: Q) -> None:
+    def of_queues(self, snapshot: Snapshot) -> Table:
+        """Count the jobs of each queue in the states OF_QUEUES."""
+        jobs, url = self._jobs()
+        if jobs.query.where:
+            return self.table(filters.ByQueue, OF_QUEUES)
+        # The list hides no job, and these are its ranges of the lane index, read up to a limit.
+        table = self.table(filters.ByQueue, OF_QUEUES[len(IN_LANES) :])
+        table._columns |= {state: _Column(url, {"state": state}) for state in IN_LANES}
+        for queue, one in snapshot.waiting.items():
+            found = (one.due, one.delayed, one.blocked)
+            capped = (one.has_more, one.has_more, one.has_more_blocked)
+            for state, count, or_more in zip(IN_LANES, found, capped, strict=True):
+                table._counts[queue][state] = count
+                if or_more:
+                    table._capped.add((queue, state))
+        return table
+
+    def _count(self, table: Table, stored: State, states: Sequence[str]) -> None:
         by, (jobs, url) = table._by, self._jobs(stored)
         limit, is_letters = scanning.scan_limit(self.request), jobs.model is DeadLetter
         conditions = {state: self._condition(jobs, state) for state in states}
@@ -151,9 +186,9 @@ class Lists:
         if limit and not is_indexed and stored in (State.READY, State.DEAD):
             order = ["-id"] if stored == State.READY else ["-finished_at", "-id"]
             window = scanning.newest(jobs.order_by(*order), limit)
-        rows = jobs.filter(scope, window or Q()).order_by().values(*by.columns)
+        rows = jobs.filter(window or Q()).order_by().values(*by.columns)
         total = 0
-        for row in rows.annotate(**_counts(jobs, conditions)):
+        for row in rows.annotate(**_counts(conditions)):
             value = by.value_of(*map(row.pop, by.columns))
             table._counts[value].update({state: row[f"n_{state}"] for state in states})
             total += sum(row[f"n_{state}"] for state in states)
@@ -185,7 +220,7 @@ class Lists:
                 conditions[name] &= self._condition(jobs, given["state"])
             if "skipped" in given:
                 conditions[name] &= filters.BySkipped.condition(given["skipped"])
-        found = filters.ByBatch.narrow(jobs, batch).aggregate(**_counts(jobs, conditions))
+        found = filters.ByBatch.narrow(jobs, batch).aggregate(**_counts(conditions))
         return {
             name: Number(
                 found[f"n_{name}"], False, url and f"{url}?{urlencode({'batch': batch, **given})}"
@@ -198,13 +233,12 @@ class Lists:
         for model in (DeadLetter, Job) if state == State.DEAD else (Job,):
             page = f"{model._meta.model_name}_changelist"
             if (jobs := self.visible(model, page)) is not None:
+                if jobs.query.annotations or jobs.query.distinct:
+                    # The joins of a project's get_queryset() would multiply the rows.
+                    jobs = model.objects.using(jobs.db).filter(pk__in=jobs.order_by().values("pk"))
                 return jobs.prefetch_related(None), self.url(page)
         return Job.objects.using(databases.current()), ""
 
 
-def _counts(jobs: Any, conditions: Mapping[str, Q]) -> dict[str, Count]:
-    # A project's get_queryset() may join other tables.
-    return {
-        f"n_{name}": Count("pk", filter=condition or None, distinct=jobs.query.distinct)
-        for name, condition in conditions.items()
-    }
+def _counts(conditions: Mapping[str, Q]) -> dict[str, Count]:
+    return {f"n_{name}": Count("pk", filter=one or None) for name, one in conditions.items()}

@@ -14,8 +14,7 @@ from ..reports.access import may
 from ..reports.statistics import activity, periods, stats
 from . import databases
 from .base import BaseAdmin
-from .changelist.filters import ByQueue
-from .display.queue_rows import STATES, QueueRow, charted
+from .display.queue_rows import QueueRow, charted
 from .findings import rows
 from .numbers import Lists
 
@@ -23,7 +22,7 @@ from .numbers import Lists
 def list_view(pages: BaseAdmin, request: HttpRequest, extra: dict[str, Any]) -> HttpResponse:
     """Show every queue that has settings, recent activity, or jobs that are not done."""
     facts = health.Facts(databases.current(), depth=health.Depth.QUEUE_LIST)
-    table = Lists(pages.admin_site, request).table(ByQueue, STATES)
+    table = Lists(pages.admin_site, request).of_queues(facts)
     keys = (pages.address("gates", model="job"), _("Keys and batches"))
     context = {
         "title": _("Queues"),
@@ -43,7 +42,7 @@ def detail_view(
     """Show one queue, with what was done in it in the last hour and the last day."""
     alias = databases.current()
     facts = health.Facts(alias, depth=health.Depth.QUEUE_PAGE)
-    table = Lists(pages.admin_site, request).table(ByQueue, STATES, queue=name)
+    table = Lists(pages.admin_site, request).of_queues(facts)
     queue = facts.queue(name)
     hour = queue.hour or activity.of_queue(alias, name, periods.HOUR)
     day = activity.of_queue(alias, name, periods.DAY_IN_QUARTER_HOURS)

@@ -4,18 +4,21 @@ import re
 from datetime import timedelta
 from unittest import mock
 
+from django.db.models import Count
 from django.test import override_settings, tag
 from django.utils import timezone
 from django.utils.html import strip_tags
 
 from django_nobroker import Batch, Job, Queue
+from django_nobroker.admin import DeadLetterAdmin, JobAdmin
 from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import WorkerProcess
+from django_nobroker.reports.statistics import stats
 from django_nobroker.testing import run_due
 from tests.support.admin.walking import stop_one
 from tests.support.admin_pages import JOBS, LETTERS, PageTestCase
 from tests.support.rows import alter
-from tests.task_samples import add, fail_oddly
+from tests.task_samples import add, fail_oddly, fail_twice
 
 QUEUES, OVERVIEW = "/admin/nobroker/queuecontrol/", f"{JOBS}overview/"
 BATCHES = "/admin/nobroker/batchrecord/"
@@ -46,6 +49,14 @@ class WindowTests(PageTestCase):
         Queue("bulk").enqueue_many([None] * 5)
         due = self.client.get(QUEUES).context["rows"][0].at_present[0].number
         self.assertEqual((due.text, len(self.listed(self.client.get(due.url)))), ("5", 5))
+
+    @mock.patch.object(stats, "MOST", 4)
+    def test_backlog_is_counted_up_to_a_limit_that_hides_no_other_queue(self):
+        Queue("mail").enqueue(None)
+        Queue("bulk").enqueue_many([None] * 6)
+        due = [row.at_present[0].number for row in self.client.get(QUEUES).context["rows"]]
+        self.assertEqual([number.text for number in due], ["4+", "1"])
+        self.assertEqual([len(self.listed(self.client.get(one.url))) for one in due], [6, 1])
 
     def test_old_dead_letters_of_a_queue_are_found_by_age(self):
         for name, count in (("mail", 4), ("bulk", 5)):
@@ -86,6 +97,22 @@ class NumberTests(PageTestCase):
                 listed = self.listed(self.client.get(ready[handler].url))
                 self.assertEqual(listed, {jobs[name] for name in queues})
                 self.assertEqual(ready[handler].jobs, len(queues))
+
+    @override_settings(NOBROKER={"HANDLER": "shop.any"})
+    @mock.patch.object(JobAdmin, "list_filter", ["task"])
+    def test_handler_is_found_despite_djangos_filter_of_tasks(self):
+        job = Queue().enqueue(None)
+        self.assertEqual(self.listed(self.client.get(JOBS, {"task": "shop.any"})), {job.pk})
+
+    def test_annotation_of_a_project_does_not_multiply_the_jobs(self):
+        def with_failures(pages, request, plain=DeadLetterAdmin.get_queryset):
+            return plain(pages, request).annotate(failures=Count("failed_attempts"))
+
+        fail_twice.enqueue()
+        run_due()
+        with mock.patch.object(DeadLetterAdmin, "get_queryset", with_failures):
+            [row] = self.client.get(QUEUES).context["rows"]
+        self.assertEqual([one.text for one in row.at_present if one.label == "Dead"], ["1"])
 
     def test_batch_links_only_the_states_whose_jobs_are_all_stored(self):
         batch = Batch()

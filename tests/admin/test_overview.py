@@ -209,7 +209,7 @@ class FindingTests(PageTestCase):
     def test_dead_letters_are_noted_for_a_week(self):
         for hours in (6, 160, 170):
             bury(wrapped, "down", task="shop.pay", hours_ago=hours)
-        self.assertContains(self.client.get(URL), "2 jobs died in the last week")
+        self.assertContains(self.client.get(URL), "2 dead letters from the last week")
 
     def test_backlog_names_a_task_only_if_most_jobs_have_it(self):
         add_worker()

@@ -16,7 +16,7 @@ from tests.support.rows import alter, expire
 
 LIST = "admin:nobroker_queuecontrol_changelist"
 # With the one for the session, the user, and what the user may do, twice.
-MOST_QUERIES = 19 + BAR_QUERIES
+MOST_QUERIES = 18 + BAR_QUERIES
 
 
 @tag("exhaustive")
@@ -121,7 +121,7 @@ class QueuePageTests(TestCase):
     def test_queue_page_takes_a_fixed_number_of_queries(self):
         Queue("mail").enqueue(1)
         minute("mail", done=1)
-        with self.assertNumQueries(17 + BAR_QUERIES):
+        with self.assertNumQueries(16 + BAR_QUERIES):
             self.client.get(address("mail"))
 
     def test_unknown_queue_has_a_note(self):

@@ -8,10 +8,12 @@ from unittest import mock
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
+from django.core.exceptions import ValidationError
 from django.test import TestCase, tag
 from django.urls import reverse
 from django.utils.html import strip_tags
 
+from django_nobroker.admin import ScheduleAdmin
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job, Schedule
 from django_nobroker.tasks import SUPPORTED
@@ -240,6 +242,15 @@ class FormTests(TestCase):
         ticked = {"action": "pause", "_selected_action": ["sync", "other"]}
         said = [*map(str, self.client.post(LIST, ticked, follow=True).context["messages"])]
         self.assertEqual(said[:2], ["Deleted in the meantime: sync.", "Paused: other."])
+
+    def test_error_of_a_projects_own_action_is_not_swallowed(self):
+        def own(pages, request, schedules):
+            raise ValidationError("half done")
+
+        add()
+        ticked = {"action": "own", "_selected_action": ["sync"]}
+        with mock.patch.object(ScheduleAdmin, "actions", [own]), self.assertLogs("django.request"):
+            self.assertRaises(ValidationError, self.client.post, LIST, ticked)
 
     def test_bulk_deletion_names_the_schedules_that_the_settings_define(self):
         add(from_settings=True)

@@ -18,6 +18,7 @@ from django.db.models import F, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext
 
+from ... import conf
 from ...db.clock import monotonic
 from ...models import SETTLED, Job
 from ...models.membership import Among
@@ -128,6 +129,11 @@ class JobList(ChangeList):
         own = {
             getattr(one, "parameter_name", str(one)) for one in self.list_filter if one != "state"
         }
+        if "task" in self.list_filter and request.GET.get("task") in conf.current().handlers:
+            # Django's filter would look for the handler in the column of tasks.
+            self.list_filter = [
+                filters.ByTask if one == "task" else one for one in self.list_filter
+            ]
         missing = request.GET.keys() - own
         linked = [each for each in filters.LINKED if each.parameter_name in missing]
         self.list_filter = [*self.list_filter, *linked]
@@ -150,9 +156,7 @@ class JobList(ChangeList):
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Job]) -> Any:
         # Ignore the ordering in the URL: no index supports it.
         ordering = list(self.model_admin.get_ordering(request))
-        if ordering == ["-id"] and (
-            self._word or self._is_about_one_thing() or self._is_in_lanes()
-        ):
+        if ordering == ["-id"] and (self._word or self._is_about_one_thing()):
             # Sort the matches. With "-id", the planner may read all newer jobs to reach them.
             return [(F("id") + 0).desc()]
         return ordering
@@ -255,11 +259,6 @@ class JobList(ChangeList):
         """Return whether a filter selects the jobs of one subject, batch or dependency."""
         related = (spec for spec in self._filters() if isinstance(spec, filters.BySubject))
         return any(spec.value() is not None for spec in related)
-
-    def _is_in_lanes(self) -> bool:
-        """Return whether an index selects the jobs of one queue."""
-        queues = (spec for spec in self._filters() if isinstance(spec, filters.ByQueue))
-        return any(spec.value() is not None and spec.by_index for spec in queues)
 
     def _needs_scan(self) -> bool:
         """Return whether an active filter has no index and needs a scan."""

@@ -37,9 +37,8 @@ def scan_limit(request: HttpRequest) -> int | None:
 
 def newest(jobs: JobQuerySet, most: int) -> Q | None:
     """Return the condition for the newest `most` of ordered jobs; None if there are no more."""
-    first = jobs.query.order_by[0]
-    # An expression is only used to sort by ID without its index.
-    name = first.removeprefix("-") if isinstance(first, str) else "id"
+    ordering = [str(name) for name in jobs.query.order_by]
+    name = ordering[0].removeprefix("-")
     after: list[Any] = list(jobs.values_list(name, "pk")[most : most + 1])
     if not after:
         return None

@@ -119,7 +119,7 @@ _NOT_MOVING = (*_UNSERVED, "stalled")
 _WAITING = ngettext_lazy("%(count)s job is waiting", "%(count)s jobs are waiting", "jobs")
 _BLOCKED = ngettext_lazy("%(count)s job is blocked", "%(count)s jobs are blocked", "jobs")
 _DIED = ngettext_lazy(
-    "%(count)s job died in the last week", "%(count)s jobs died in the last week", "jobs"
+    "%(count)s dead letter from the last week", "%(count)s dead letters from the last week", "jobs"
 )
 _EXPIRED = ngettext_lazy(
     "%(count)s job expired in the last day", "%(count)s jobs expired in the last day", "jobs"
