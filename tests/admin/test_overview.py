@@ -175,7 +175,7 @@ class FindingTests(PageTestCase):
         page = self.client.get(URL)
         failing, other = page.context["findings"]
         self.assertEqual((other.label, other.finding.task), ("Dead letters", "shop.mail"))
-        self.assertIn("4 jobs died", failing.detail)
+        self.assertIn("4 dead letters", failing.detail)
         labels = [button.label for button in failing.buttons]
         self.assertEqual(labels, ["Open dead letters", "Pause task"])
         self.assertContains(page, 'nobroker-quiet">Pause task', count=1)
