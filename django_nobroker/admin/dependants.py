@@ -83,7 +83,7 @@ def will_revive(tasks: Counter[str]) -> str:
 def were_cancelled(count: int) -> str:
     """Return the words for the result and the log, without a full stop."""
     text = ngettext(
-        "%s dependent job is cancelled too", "%s dependent jobs are cancelled too", count
+        "A worker will cancel %s dependent job", "A worker will cancel %s dependent jobs", count
     )
     return text % number(count)
 

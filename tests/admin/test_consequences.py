@@ -42,8 +42,10 @@ class DependantTests(ActionCase):
         clean_up = Queue("files").enqueue(None, after_ended=letter)
         question = self.ask(LETTERS, "discard", letter)
         self.assertContains(question, "This also cancels 3 dependent jobs: mail (3).")
-        self.assertContains(self.confirm(question), "3 dependent jobs are cancelled too.")
-        self.assertContains(self.client.get(f"{JOBS}log/"), "(3 dependent jobs are cancelled too)")
+        self.assertContains(self.confirm(question), "A worker will cancel 3 dependent jobs.")
+        self.assertContains(
+            self.client.get(f"{JOBS}log/"), "(A worker will cancel 3 dependent jobs)"
+        )
         for _ in waiting:
             admit()
         self.assertEqual(states(*waiting, clean_up), [*["cancelled"] * 3, "ready"])
@@ -55,7 +57,7 @@ class DependantTests(ActionCase):
             mail = Queue("mail").enqueue(None, after=batch)
         question = self.press(self.client.get(f"{JOBS}{member.pk}/change/"), "/do/cancel/")
         self.assertContains(question, "This also cancels 1 dependent job: mail (1).")
-        self.assertContains(self.confirm(question), "1 dependent job is cancelled too.")
+        self.assertContains(self.confirm(question), "A worker will cancel 1 dependent job.")
         admit()
         self.assertEqual(states(mail), ["cancelled"])
 

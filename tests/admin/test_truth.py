@@ -223,7 +223,7 @@ class TruthTests(Case):
             answer = self.confirm(self.ask(LETTERS, "discard", *letters))
             for _ in range(2):
                 answer = self.submit(answer, "Continue")
-        self.assertContains(answer, "5 jobs were discarded. 4 dependent jobs are cancelled too.")
+        self.assertContains(answer, "5 jobs were discarded. A worker will cancel 4 dependent jobs.")
         self.assertEqual(len(self.client.get(f"{JOBS}log/").context["rows"]), 1)
 
     def test_confirmation_names_what_will_start(self):
