@@ -9,7 +9,7 @@ from django.test import override_settings, tag
 from django.utils import timezone
 from django.utils.html import strip_tags
 
-from django_nobroker import Batch, Job, Queue
+from django_nobroker import Batch, Job, Queue, transitions
 from django_nobroker.admin import DeadLetterAdmin, JobAdmin
 from django_nobroker.admin.changelist import scanning
 from django_nobroker.models import WorkerProcess
@@ -17,6 +17,7 @@ from django_nobroker.reports.statistics import stats
 from django_nobroker.testing import run_due
 from tests.support.admin.walking import stop_one
 from tests.support.admin_pages import JOBS, LETTERS, PageTestCase
+from tests.support.reports import minute
 from tests.support.rows import alter
 from tests.task_samples import add, fail_oddly, fail_twice
 
@@ -68,6 +69,18 @@ class WindowTests(PageTestCase):
 
 
 class NumberTests(PageTestCase):
+    @override_settings(NOBROKER={"QUEUES": {"unused": {}}})
+    def test_page_lists_every_known_queue(self):
+        Queue("ready").enqueue(1)
+        Queue("leased").enqueue(1)
+        Queue("leased").lease_one()
+        Queue("dead").enqueue(1, max_attempts=1)
+        Queue("dead").nack(Queue("dead").lease_one())
+        minute("busy", back=1, done=1)
+        transitions.pause("default", "paused")
+        names = [row.name for row in self.client.get(QUEUES).context["rows"]]
+        self.assertEqual(names, ["busy", "dead", "leased", "paused", "ready", "unused"])
+
     def test_sums_of_the_counters_are_text_beside_links(self):
         fail_oddly.enqueue("no luck")
         run_due()

@@ -55,10 +55,12 @@ class ReadmeTests(SimpleTestCase):
         sentence = "{} items a second in calls of 1,000, against {} with celery-batches on Redis."
         self.assert_compares(ours, theirs, sentence)
 
-    def test_latency_is_beside_that_of_django_tasks_db(self):
+    def test_latency_is_beside_that_of_django_ox(self):
         queues = stored("ordinary")["queues"]
-        ours, theirs = (queues[name]["p50"] for name in (OURS, "django-tasks-db"))
-        self.assert_compares(ours, theirs, "after {} ms, against {} ms with django-tasks-db.")
+        ours, theirs = (queues[name]["p50"] for name in (OURS, "django-ox"))
+        self.assert_compares(
+            ours, theirs, "after {} ms, against {} ms with django-ox, which polls."
+        )
 
     def test_server_time_is_beside_that_of_the_best_peer(self):
         times = server_times("ordinary")

@@ -3,9 +3,9 @@
 from unittest import mock
 
 from django.db import connection
-from django.test import TestCase, override_settings
+from django.test import TestCase
 
-from django_nobroker import Queue, transitions
+from django_nobroker import Queue
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports.statistics import stats
@@ -16,18 +16,8 @@ from tests.support.rows import alter
 
 class QueuesTests(TestCase):
     def seen(self):
-        return {one.queue: one for one in stats.Snapshot("default").queues()}
-
-    @override_settings(NOBROKER={"QUEUES": {"unused": {}}})
-    def test_overview_lists_every_known_queue(self):
-        Queue("ready").enqueue(1)
-        Queue("leased").enqueue(1)
-        Queue("leased").lease_one()
-        Queue("dead").enqueue(1, max_attempts=1)
-        Queue("dead").nack(Queue("dead").lease_one())
-        minute("busy", back=1, done=1)
-        transitions.pause("default", "paused")
-        self.assertEqual(list(self.seen()), ["busy", "dead", "leased", "paused", "ready", "unused"])
+        snapshot = stats.Snapshot("default")
+        return {name: snapshot.queue(name) for name in {*snapshot.waiting, *snapshot.hours}}
 
     def test_overview_counts_jobs_by_state(self):
         queue = Queue("mail")
@@ -39,7 +29,7 @@ class QueuesTests(TestCase):
             settle(queue.lease_one())
         seen = self.seen()["mail"]
         self.assertEqual((seen.waiting.due, seen.waiting.delayed), (3, 2))
-        self.assertEqual((seen.leased, seen.dead), (1, 1))
+        self.assertEqual(seen.leased, 1)
         self.assertFalse(seen.waiting.has_more)
 
     def test_overview_has_the_wait_of_the_oldest_due_job(self):
@@ -71,14 +61,15 @@ class QueuesTests(TestCase):
         for number in range(20):
             Queue(f"q{number}").enqueue(1)
         # PostgreSQL's shared plan needs settings, inside a savepoint.
-        with self.assertNumQueries(11 if connection.vendor == "postgresql" else 7):
-            stats.Snapshot("default").queues()
+        with self.assertNumQueries(10 if connection.vendor == "postgresql" else 6):
+            self.seen()
 
 
 class WaitReasonTests(TestCase):
     def hindrances(self):
-        [queue] = stats.Snapshot("default").queues()
-        return list(queue.hindrances)
+        snapshot = stats.Snapshot("default")
+        [name] = snapshot.waiting
+        return list(snapshot.queue(name).hindrances)
 
     def test_only_workers_with_a_recent_heartbeat_count(self):
         Queue("mail").enqueue(1)
