@@ -44,6 +44,7 @@ class ActionLogTests(AskingMixin, TestCase):
             self.assertNotEqual(url in page.text, url in each.text)
         self.assertContains(each, "Before: Dead")
 
+    @tag("lengthy")
     def test_deleted_job_has_no_link(self):
         [job] = dead()
         self.answer(self.ask("discard", [job]))

@@ -248,6 +248,7 @@ class RunNowTests(Asking):
 
 
 class PermissionTests(Asking):
+    @tag("lengthy")
     def test_each_action_requires_its_own_permission(self):
         for permission, action in (
             ("retry_job", "retry"),

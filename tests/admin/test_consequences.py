@@ -98,6 +98,7 @@ class ResultTests(ActionCase):
         said = "1 job is ready again. 2 jobs are scheduled. 1 job is waiting at its gates."
         self.assertContains(self.confirm(self.ask(JOBS, "retry", *jobs)), said)
 
+    @tag("lengthy")
     def test_retry_does_not_call_a_job_of_a_paused_task_ready(self):
         first, second, other = self.dead(), self.dead(), self.dead()
         Job.objects.exclude(pk=other.pk).update(task=add.module_path)

@@ -3,6 +3,7 @@
 import json
 
 from django.contrib.admin.models import LogEntry
+from django.test import tag
 
 from django_nobroker import Job, Queue, schedule
 from django_nobroker.masking.credentials import MASK
@@ -56,6 +57,7 @@ class ScheduleTests(PageTestCase):
         self.assertRedirects(self.client.post(self.PAGE, fields), SCHEDULES)
         self.assertFalse(LogEntry.objects.exists())
 
+    @tag("lengthy")
     def test_page_runs_it_once_for_two_clicks_and_pauses_it(self):
         page = self.client.get(self.PAGE)
         self.assertContains(page, "07:00 JST")

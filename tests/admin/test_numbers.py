@@ -89,6 +89,7 @@ class NumberTests(PageTestCase):
         self.assertFalse([text for text in link_texts(page) if "died" in text])
         self.assertEqual(len(self.listed(self.click(page, "Failed jobs"))), 1)
 
+    @tag("lengthy")
     def test_stopping_job_is_counted_for_its_queue_and_task(self):
         job = stop_one()
         alter(job, task=add.module_path)
@@ -97,6 +98,7 @@ class NumberTests(PageTestCase):
                 page = self.click(self.client.get(url), ">1 stopping")
                 self.assertEqual(self.listed(page), {job.pk})
 
+    @tag("lengthy")
     @override_settings(
         NOBROKER={"HANDLER": "shop.any", "QUEUES": {"mail": {"HANDLER": "shop.mail"}, "slow": {}}}
     )

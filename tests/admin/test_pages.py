@@ -16,6 +16,7 @@ class PageTests(TestCase):
     def setUp(self):
         self.job = Queue("emails").enqueue({"to": 1})
 
+    @tag("lengthy")
     def test_view_permission_opens_every_list_but_no_add_form(self):
         self.client.force_login(staff("view_job"))
         for name in NAMES:

@@ -58,6 +58,7 @@ class PayloadEditingTests(TestCase):
         self.assertEqual((job.state, job.timeout, job.metadata), ("ready", 600, {"tenant": 7}))
         self.assertIn("Its time limit is 10", LogEntry.objects.get().change_message)
 
+    @tag("lengthy")
     def test_own_time_limit_is_removed_by_an_empty_field(self):
         alter(self.job, metadata_text='{"tenant": 7, "nobroker": {"timeout": 30.0}}')
         self.post(self.form(), save="yes")

@@ -169,6 +169,7 @@ class AccessTests(RowCase):
         with mock.patch.object(DeadLetterAdmin, "actions", None):
             self.assert_offers_only()
 
+    @tag("lengthy")
     def test_narrowed_admin_cannot_change_a_hidden_job(self):
         [own] = dead(queue="team")
         visible = DeadLetterAdmin.get_queryset

@@ -142,6 +142,7 @@ class AttemptTests(SearchCase):
         self.client.force_login(self.root)
         self.assertEqual(self.listed(q="outage"), jobs[::-1])
 
+    @tag("lengthy")
     def test_dead_letters_are_searched_by_their_last_error(self):
         job = ended(Failure("X", "outage"), state="dead", last_error="No such customer")
         self.assert_finds([job], "outage")

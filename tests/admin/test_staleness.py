@@ -74,12 +74,14 @@ class StalenessTests(PageTestCase):
         self.assertContains(self.submit(old, "Resume"), CHANGED)
         self.assertEqual(KeyControl.objects.get().paused_until, BLOCKED_TIME)
 
+    @tag("lengthy")
     def test_queue_is_paused_for_a_while(self):
         page = self.submit(self.client.get(QUEUE), "Pause", seconds=600)
         self.assertContains(page, "The queue mail is paused for 10 min")
         self.assertContains(page, "It resumes at ")
         self.assertContains(self.submit(page, "Set end", seconds=-1), "The length of a pause")
 
+    @tag("lengthy")
     def test_pause_takes_a_unit_and_refuses_other_text(self):
         Queue().enqueue(None, limit=Limit(1, key="erp"))
         for url in (TASK, KEY, QUEUE):
@@ -89,6 +91,7 @@ class StalenessTests(PageTestCase):
                     self.assertContains(self.submit(page, "Pause", **typed), "choose its unit")
                 self.assertContains(self.submit(page, "Pause", seconds=1.5, unit="h"), "1 h 30 min")
 
+    @tag("lengthy")
     def test_end_of_a_pause_is_removed_only_by_its_own_button(self):
         Queue().enqueue(None, limit=Limit(1, key="erp"))
         for url in (TASK, KEY, QUEUE):

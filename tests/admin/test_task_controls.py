@@ -32,6 +32,7 @@ class ControlCase(TestCase):
 
 
 class ControlTests(ControlCase):
+    @tag("lengthy")
     def test_buttons_are_offered_only_with_the_permission(self):
         self.assertContains(self.client.get(PAGE), 'value="pause"')
         self.client.force_login(staff("view_job"))

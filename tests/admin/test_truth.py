@@ -46,6 +46,7 @@ class Case(ActionCase):
 
 
 class SecretTests(Case):
+    @tag("lengthy")
     def test_editor_names_the_place_that_repeats_a_removed_secret(self):
         places = {
             "payload.note": {},
@@ -148,6 +149,7 @@ class MeantimeTests(Case):
             self.assertContains(self.confirm(question), CHANGED)
         self.assertEqual([*Job.objects.all()], [job])
 
+    @tag("lengthy")
     def test_discard_from_an_old_list_spares_a_job_that_a_colleague_has_corrected(self):
         job, other = self.dead(), self.dead()
         old = self.client.get(LETTERS)
@@ -282,6 +284,7 @@ class TruthTests(Case):
         self.assertContains(self.submit(self.page(timed), "Retry"), said)
         self.assertIsNone(Job.objects.get(pk=timed.pk).expires_at)
 
+    @tag("lengthy")
     def test_log_names_the_queues_and_the_filter_of_a_purge_but_no_search(self):
         letters = [self.dead(queue, subject="ann") for queue in ("mail", "files", "mail")]
         url = f"{LETTERS}?error=builtins.OSError&q=ann"

@@ -296,6 +296,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         thread.maintain()
         self.assertEqual((beat_records.is_running(), problems()), (True, []))
 
+    @tag("lengthy")
     def test_scheduler_that_hangs_is_reported_replaced_and_closed(self):
         thread = self.start_blocking_scheduler()
         for count in range(1, scheduler.MOST_HUNG + 1):

@@ -95,6 +95,7 @@ class MailLimitTests(TransactionTestCase):
         self.addCleanup(job_dead.disconnect, receiver)
         self.assertEqual(len(self.mails_after(["down"] * 7)), 7 + 5)
 
+    @tag("lengthy")
     def test_tests_get_every_mail(self):
         self.is_test.return_value = True
         self.assertEqual(self.mails_after(["down"] * 7), [False] * 7)

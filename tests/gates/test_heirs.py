@@ -43,6 +43,7 @@ class HeirTests(GatesMixin, TestCase):
         elapse(HOUR)
         self.finish(*payloads)
 
+    @tag("lengthy")
     def test_other_subjects_run_once_at_their_time_and_then_their_dependants(self):
         Group.objects.create(name="a")
         for name, remove in REMOVALS.items():

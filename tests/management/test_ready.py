@@ -4,6 +4,7 @@ import re
 from io import StringIO
 
 from django.contrib.auth.models import User
+from django.test import tag
 from django.urls import reverse
 
 from django_nobroker import Job, Queue
@@ -27,6 +28,7 @@ class ReadyTests(VerbCase):
             "waiting": {job.pk for job in (self.ready, *others)},
         }
 
+    @tag("lengthy")
     def test_list_and_admin_agree_with_stats(self):
         header, row = (line.split() for line in nobroker("stats").splitlines()[:2])
         self.assertEqual(row[header.index("ready")], "1")

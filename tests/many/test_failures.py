@@ -52,6 +52,7 @@ class FailureCase(ManyCase):
 
 
 class VerdictTests(FailureCase, TestCase):
+    @tag("lengthy")
     def test_jobs_stay_together_in_an_outage(self):
         for task in (tasks.plain, tasks.on_loop, tasks.atomic):
             with self.subTest(task.name):

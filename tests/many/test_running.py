@@ -76,6 +76,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             eventually(lambda: self.rows("state") == ["cancelled"] * 2 + ["done"] * 3)
         self.assertEqual(calls, [[*"abc"], ["ordinary"], ["d"]])
 
+    @tag("lengthy")
     def test_call_is_stopped_once_all_its_jobs_are_cancelled(self):
         self.put(tasks.sleeps, "ab")
         with Background(worker()) as running:
@@ -156,6 +157,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             may_end.set()
         self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 3 + [("done", 2)])
 
+    @tag("lengthy")
     def test_time_limit_interrupts_a_sync_function(self):
         def query(items):
             try:

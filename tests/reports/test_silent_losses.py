@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, Reject, transitions
 from django_nobroker.db.clock import Ahead
@@ -39,6 +39,7 @@ class ScheduleTests(Quiet, TestCase):
             Queue().enqueue_many(["other"] * 30)
             run_due()
 
+    @tag("lengthy")
     def test_frequent_schedule_fails_the_check_after_three_deaths(self):
         for times, expected in ((2, []), (1, [("failing_schedule", "backup")])):
             self.run_both(times)

@@ -92,6 +92,7 @@ class ImportTests(Shop, TestCase):
         self.assertEqual((self.run_jobs(), Upload.objects.get().reviewer), ("EXPIRED", None))
         self.assertIn("has expired", mail.outbox[-1].subject)
 
+    @tag("lengthy")
     def test_decision_stands_although_its_mail_fails_at_first(self):
         self.upload(EMAILS[:1])
         self.run_jobs()
@@ -162,6 +163,7 @@ class ImportTests(Shop, TestCase):
         self.assertIn("Upload the file again", Job.objects.dead().get().last_error)
         self.assertEqual(mail.outbox, [])
 
+    @tag("lengthy")
     def test_import_whose_reader_dies_is_stopped(self):
         upload = self.upload()
         upload.file.storage.delete(upload.file.name)

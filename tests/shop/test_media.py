@@ -41,6 +41,7 @@ class EmbeddingTests(Quiet, TestCase):
         self.assertEqual([passage.vector for passage in Passage.objects.all()], [[3]] * 35)
         self.assertEqual(self.job_states(), {"done": 35})
 
+    @tag("lengthy")
     def test_bad_and_deleted_items_do_not_hold_up_the_others(self):
         self.add(["first", "deleted", BAD, "last"])
         Passage.objects.filter(text="deleted").delete()

@@ -4,7 +4,7 @@ from unittest import mock, skipUnless
 
 from django.contrib.auth.models import Group, User
 from django.db import DataError, IntegrityError, connection, models
-from django.test import SimpleTestCase, TransactionTestCase, override_settings
+from django.test import SimpleTestCase, TransactionTestCase, override_settings, tag
 from django.test.utils import isolate_apps
 from django.urls import reverse
 
@@ -80,6 +80,7 @@ class ForeignKeyTests(TransactionTestCase):
             with self.assertRaisesRegex(kind, "tests_export.*subject"):
                 transitions.delete(Job.objects.all())
 
+    @tag("lengthy")
     def test_discard_in_the_admin_names_the_table(self):
         self.client.force_login(User.objects.create_superuser("ann"))
         url = reverse("admin:nobroker_job_act", args=[self.job.pk, "discard"])

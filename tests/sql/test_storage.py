@@ -97,6 +97,7 @@ class ReclaimTests(TransactionTestCase):
         self.assertRegex(logs.output[0], f"{left}.* not reclaimed, because another transaction")
         self.assertEqual(execute(timeout), usual)
 
+    @tag("lengthy")
     @skipUnless(connection.vendor == "sqlite", "needs SQLite")
     @mock.patch.object(reclaiming, "TRIES", 1)
     def test_mostly_free_file_shrinks_beside_a_replicator(self):

@@ -106,6 +106,7 @@ class WalGuardTests(Quiet, TransactionTestCase):
         self.execute("INSERT INTO t VALUES (1)")
         self.assertEqual(self.execute("SELECT n FROM t"), [(1,)])
 
+    @tag("lengthy")
     def test_reconnecting_uses_up_no_descriptors(self):
         gc.collect()
         before = len(os.listdir("/dev/fd"))

@@ -7,7 +7,7 @@ from unittest import mock
 
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import User
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.urls import reverse
 from django.utils import timezone
 
@@ -150,6 +150,7 @@ class SleepTests(Quiet, TestCase):
         run_due(handler=self.handler)
         self.assertSleeps()
 
+    @tag("lengthy")
     def test_sleeping_job_frees_its_limit_and_keeps_its_place_in_order(self):
         limited = Queue().enqueue_many([1, 2], limit=Limit(1))
         ordered = Queue().enqueue_many([1, 2], ordered="key")
@@ -230,6 +231,7 @@ class ThreadedTests(Quiet, Tables, TransactionTestCase):
         self.assertEqual((job.state, job.attempts, job.failed_attempts.count()), ("ready", 0, 0))
         self.assertEqual((counts(), job.progress), ([1] * 3 + [0] * 7, 0.3))
 
+    @tag("lengthy")
     def test_async_handler_resumes_from_its_checkpoints(self):
         results = []
 

@@ -13,7 +13,7 @@ from django import VERSION
 from django.contrib.auth.models import Group
 from django.core.checks import run_checks
 from django.db import connection, transaction
-from django.test import SimpleTestCase, TestCase, override_settings
+from django.test import SimpleTestCase, TestCase, override_settings, tag
 from django.utils import timezone
 
 from django_nobroker import Queue, QueueError, SerializationError
@@ -156,6 +156,7 @@ class EnqueueManyTests(TestCase):
         with self.assertNumQueries(0):
             self.assertEqual(default_task_backend.enqueue_many(samples.add, []), [])
 
+    @tag("lengthy")
     def test_refusal_leaves_the_callers_transaction_usable(self):
         late = samples.add.using(run_after=dt.datetime(9999, 12, 31, 12, tzinfo=dt.UTC))
         deep = holds_itself = []

@@ -1,4 +1,4 @@
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -7,6 +7,7 @@ from django_nobroker.values import payloads
 
 
 class CodecTests(SimpleTestCase):
+    @tag("lengthy")
     @settings(derandomize=True, database=None, deadline=None)
     @given(st.binary() | st.text('[]{}" ,:1é\\\0').map(str.encode))
     @example(b'{"$base64": "AP8Q"}')

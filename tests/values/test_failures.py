@@ -159,6 +159,7 @@ class DropTracebacksTests(SimpleTestCase):
 
 
 class CleanTests(SimpleTestCase):
+    @tag("lengthy")
     @given(st.text(st.characters(codec=None)), st.integers(60, 200))
     def test_cleaned_text_fits_and_can_be_stored(self, text, limit):
         cleaned = clean(text, limit)

@@ -3,7 +3,7 @@
 from urllib.parse import quote
 
 from django.core import signing
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 
 from django_nobroker import SerializationError
 from django_nobroker.masking.masks import MASK, SECRET_KEYS, marked, mask, unmask
@@ -65,6 +65,7 @@ class NameTests(SimpleTestCase):
 
 
 class SignedLinkTests(SimpleTestCase):
+    @tag("lengthy")
     def test_signatures_are_masked_and_restored(self):
         for number in range(200):
             signed = signing.dumps(number)

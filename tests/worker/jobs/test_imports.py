@@ -11,7 +11,7 @@ from pathlib import Path
 from types import ModuleType
 from unittest import mock, skipUnless
 
-from django.test import TransactionTestCase, override_settings
+from django.test import TransactionTestCase, override_settings, tag
 
 from django_nobroker import Job, Queue
 from django_nobroker.signals import job_done
@@ -169,6 +169,7 @@ class ImportTests(Quiet, TransactionTestCase):
         self.assertRegex(output, "The task chat.announce .* needs the main thread")
         self.assertRegex(output, "The handler chat.handle .* needs the main thread")
 
+    @tag("lengthy")
     def test_forced_stop_does_not_wait_for_the_import(self):
         def hang():
             stopping.stop(at_once=True)

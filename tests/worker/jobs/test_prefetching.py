@@ -165,6 +165,7 @@ class WorkerTests(Quiet, TransactionTestCase):
         super().setUp()
         self.addCleanup(runs.clear)
 
+    @tag("lengthy")
     def test_jobs_with_two_attempts_get_both(self):
         def handler(job):
             runs.append((job.id, job.attempts))
@@ -190,6 +191,7 @@ class WorkerTests(Quiet, TransactionTestCase):
                     result.refresh()
                 self.assertEqual([result.return_value for result in results], values)
 
+    @tag("lengthy")
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_paused_task_waits_until_it_is_resumed(self):
         for prefetch in (0, 0.5):
@@ -203,6 +205,7 @@ class WorkerTests(Quiet, TransactionTestCase):
                 work(prefetch=prefetch)
                 self.assertCountEqual(runs, range(20))
 
+    @tag("lengthy")
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_throttled_task_has_one_job_at_a_time(self):
         transitions.throttle_task("default", count_leased, 1)
