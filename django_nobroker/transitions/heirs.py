@@ -7,6 +7,7 @@ what waits for those duplicates. What waits for the removed job itself is cancel
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from functools import partial
 from itertools import chain
@@ -16,11 +17,14 @@ from django.db import connections
 from django.db.models import Exists, OuterRef, Q
 
 from .. import sql
-from ..db.clock import Now
+from ..db.clock import Now, monotonic
 from ..models import Job, JobQuerySet, State, Step, Ticket
 from ..values.chunks import chunked
 from . import duplicates
 from .unwanted import IS_MARKED, mark
+
+# Seconds to wait for duplicates that another transaction has locked.
+LOCK_WAIT = 0.5
 
 
 class Succession(NamedTuple):
@@ -55,7 +59,8 @@ def find(removed: JobQuerySet, locked: list[int]) -> list[Succession]:
 def _lock(alias: str, ids: list[int]) -> set[int]:
     """Lock those of these duplicates that are still wanted, and return them.
 
-    A locked one is being removed too. Waiting for it could deadlock with that transaction.
+    A worker locks one only briefly. A longer lock is taken for the removal of its own subject,
+    and waiting for that could deadlock.
     """
     dialect, free = sql.dialect(connections[alias]), set[int]()
     is_alive = Q(expires_at=None) | Q(expires_at__gt=Now())
@@ -65,9 +70,16 @@ def _lock(alias: str, ids: list[int]) -> set[int]:
         free.update(dialect.with_ids(wanted, locked).values_list("pk", flat=True))
         return 0
 
-    for chunk in chunked(ids, duplicates.CHUNK):
-        dialect.change_locked(wanted, chunk, collect, skip_locked=True, reads_other_jobs=False)
-    return free
+    until = monotonic() + LOCK_WAIT
+    while True:
+        left: list[int] = []
+        for chunk in chunked(ids, duplicates.CHUNK):
+            dialect.change_locked(wanted, chunk, collect, skip_locked=True, reads_other_jobs=False)
+            if missed := sorted(set(chunk) - free):
+                left += dialect.with_ids(wanted, missed).values_list("pk", flat=True)
+        if not (ids := left) or monotonic() > until:
+            return free
+        time.sleep(LOCK_WAIT / 50)
 
 
 def release(alias: str, ids: list[int]) -> None:

@@ -2,6 +2,8 @@
 
 from functools import partial
 from itertools import product
+from threading import Event
+from unittest import mock
 
 from django.contrib.auth.models import Group
 from django.db import connection, transaction
@@ -10,7 +12,9 @@ from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Job, Unique, forget, send
 from django_nobroker.db.clock import Now
-from tests.support.elsewhere import elsewhere
+from django_nobroker.transitions import heirs, operate
+from tests.support import DEADLINE
+from tests.support.elsewhere import Elsewhere, elsewhere
 from tests.support.preparing import also_prepared
 
 from .base import HOUR, GatesMixin, admit, elapse, rows
@@ -141,8 +145,21 @@ class HeirTests(GatesMixin, TestCase):
                 self.run_later()
 
     def test_duplicate_that_was_cancelled_by_its_payload_is_no_heir(self):
-        self.merge("ab")
-        Job.objects.filter(payload_text='"b"').cancel()
+        for states in ({}, {"state": "ready"}):
+            self.merge("ab")
+            Job.objects.filter(payload_text='"b"', **states).cancel()
+            about("a").cancel()
+            self.run_later()
+
+    def test_call_that_is_merged_while_it_is_being_cancelled_is_no_heir(self):
+        def merge_first(*args, end=operate._end):
+            admit()
+            return end(*args)
+
+        for name in "ab":
+            self.queue.enqueue(name, subject=name, unique=Unique(key="statement"), delay=HOUR)
+        with mock.patch.object(operate, "_end", merge_first):
+            about("b").cancel()
         about("a").cancel()
         self.run_later()
 
@@ -152,9 +169,14 @@ class HeirTests(GatesMixin, TestCase):
         about("a").cancel()
         self.run_later()
 
-    def test_alternative_about_states_leaves_other_duplicates_wanted(self):
+    def test_cancellations_of_other_jobs_leave_a_duplicate_wanted(self):
         self.merge("ab")
-        Job.objects.filter(Q(subject="z") | Q(state="leased", attempts=1)).cancel()
+        Job.objects.filter(Q(subject="z") | Q(state="leased", queue=self.queue.name)).cancel()
+        Job.objects.filter(
+            Q(subject="z") | Q(available_at__lte=Now(), state="ready", priority=0)
+        ).cancel()
+        Job.objects.filter(state="leased").exclude(subject="vip").cancel()
+        Job.objects.exclude(error_class="").cancel()
         about("a").cancel()
         self.run_later("b")
 
@@ -178,12 +200,27 @@ class HeirTests(GatesMixin, TestCase):
 
 
 class RaceTests(GatesMixin, TransactionTestCase):
-    def test_duplicate_that_another_transaction_is_cancelling_is_no_heir(self):
+    def setUp(self):
+        super().setUp()
         if connection.vendor == "sqlite":
             self.skipTest("SQLite has one writer: all wait for it")
         for name in "abc":
             self.queue.enqueue(name, subject=name, unique=Unique(key="statement"), delay=HOUR)
         admit()
+
+    @mock.patch.object(heirs, "LOCK_WAIT", DEADLINE)
+    def test_duplicate_that_is_locked_briefly_is_the_heir(self):
+        is_waiting = Event()
+        with mock.patch.object(heirs, "time", wraps=heirs.time) as clock:
+            clock.sleep = lambda seconds: is_waiting.set()
+            with transaction.atomic():
+                list(Job.objects.filter(pk=about("b").get().pk).select_for_update())
+                other = Elsewhere(about("a").cancel)
+                self.assertTrue(is_waiting.wait(DEADLINE))
+            other.answer()
+        self.assertEqual([job.subject for job in Job.objects.filter(state="ready")], ["b"])
+
+    def test_duplicate_that_another_transaction_is_cancelling_is_no_heir(self):
         with transaction.atomic():
             about("b").cancel()
             # It doesn't wait for this transaction, which could be waiting for it.
