@@ -11,9 +11,12 @@ from django.contrib.admin.utils import quote
 from django.urls import reverse
 
 from django_nobroker import Job, Queue
-from django_nobroker.models import WorkerProcess
+from django_nobroker.db.clock import Ahead
+from django_nobroker.models import Ticket, WorkerProcess
 from django_nobroker.reports.gates import Gate
+from django_nobroker.transitions.gates import reservations
 from tests.gates.base import admit
+from tests.support.rows import HOUR
 
 
 def every_url(*, job, batch, task, queue):
@@ -55,6 +58,9 @@ def stop_one():
     Queue("slow").lease_one()
     Job.objects.filter(pk=job.pk).update(leased_by="web-1")
     Job.objects.filter(pk=job.pk).cancel()
+    # However long a test takes, the job is stopping and its worker is online.
+    WorkerProcess.objects.filter(pk="web-1").update(quiet_until=Ahead(HOUR))
+    Ticket.objects.filter(gate=reservations.RUNNING).update(check_at=Ahead(HOUR))
     return job
 
 
