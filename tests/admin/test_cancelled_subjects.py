@@ -1,4 +1,4 @@
-"""No bulk retry of an operator runs a dead letter whose subject the project has cancelled."""
+"""No bulk retry of an operator runs a dead letter that the project's code has cancelled."""
 
 from io import StringIO
 
@@ -29,7 +29,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
     def test_it_stays_a_dead_letter_with_its_error_and_its_page_says_why(self):
         job = fresh(self.cancelled)
         self.assertEqual((job.state, job.last_error, job.metadata), ("dead", "no luck", {}))
-        self.assertContains(self.client.get(f"{JOBS}{job.pk}/change/"), "has cancelled its subject")
+        self.assertContains(self.client.get(f"{JOBS}{job.pk}/change/"), "has cancelled it")
 
     @tag("lengthy")
     def test_retry_all_leaves_it_out_and_says_so(self):
@@ -72,7 +72,20 @@ class CancelledSubjectTests(Quiet, PageTestCase):
     def test_retry_in_code_runs_it(self):
         self.assertEqual(Job.objects.about("order:2").retry(), 1)
 
-    def test_filters_that_do_not_name_its_subject_mark_no_dead_letter(self):
+    def test_its_id_or_its_job_id_names_a_dead_letter_too(self):
+        for cancel in (
+            lambda job: Queue().cancel(job),
+            lambda job: Queue().cancel(job.job_id),
+            lambda job: Job.objects.filter(pk__in=[0, job.pk]).cancel(),
+            lambda job: Job.objects.filter(Q(job_id=job.job_id) | Q(queue="default")).cancel(),
+        ):
+            Queue().enqueue(1, job_id=f"charge:{Job.objects.count()}", max_attempts=1)
+            job = Queue().nack(Queue().lease_one())
+            cancel(job)
+            self.assertIn(job, Job.objects.filter(UNWANTED_DEAD))
+        self.assertNotIn(self.jobs[0], Job.objects.filter(UNWANTED_DEAD))
+
+    def test_filters_that_do_not_name_it_mark_no_dead_letter(self):
         for condition in (
             Q(),
             Q(subject__startswith="order:"),
@@ -80,6 +93,9 @@ class CancelledSubjectTests(Quiet, PageTestCase):
             ~Q(subject="order:3"),
             Q(subject="order:3") | Q(queue="default"),
             Q(subject="order:1", state="ready"),
+            Q(pk__in=Job.objects.values("pk")),
+            Q(pk__gt=0),
+            ~Q(pk=0),
         ):
             Job.objects.filter(condition).cancel()
         self.assertEqual([*Job.objects.filter(UNWANTED_DEAD)], [self.cancelled])

@@ -246,6 +246,8 @@ class ChaosTests(ProcessTestCase):
         if "limit" in names:
             keys["shared"] = "shared"
             options["limit"] = self.random.sample(LIMITS, 2)
+        if "unique" in names:
+            options["subject"] = f"order:{self.random.randrange(3)}"
         options.pop(WITHOUT, None)
         if names and self.random.random() < 0.3:
             task = self.random.choice(self.holds.tasks).using(**options)
@@ -264,7 +266,8 @@ class ChaosTests(ProcessTestCase):
         queue.enqueue({"lock": 0, "cancels": True, "seconds": 3.5}, limit=limit)
         queue.enqueue({"lock": 0}, limit=limit)
         for each in (queue, self.queue):
-            each.enqueue({"order": 0, "sleeps": True}, unique=Unique("order"), max_attempts=99)
+            options = {"unique": Unique("order"), "subject": f"order:{self.random.randrange(3)}"}
+            each.enqueue({"order": 0, "sleeps": True}, max_attempts=99, **options)
 
     def enqueue_workflow(self, step):
         with Batch() as batch:
@@ -278,7 +281,8 @@ class ChaosTests(ProcessTestCase):
             *self.enqueue(2, ["limit", "rate"], priority=self.random.randrange(2)),
             *self.enqueue(3, ["ordered"]),
             *self.enqueue(1, ["ordered", "limit", "rate"]),
-            *self.enqueue(3, ["unique"]),
+            *self.enqueue(2, ["unique"]),
+            *self.enqueue(1, ["unique"]),
         ]
         for names in ([], ["limit"]):
             ids = [job.id for job in self.random.sample(parents, 2)]

@@ -86,6 +86,8 @@ class Backlog:
     def arrive(self):
         for queue, (options, count) in QUEUES.items():
             enqueue(queue, count, **options)
+        for subject in ("shop:1", "shop:2"):
+            enqueue("followers", SIZE // 10, unique=Unique(key=KEY), subject=subject)
         enqueue("later", SIZE, run_after=timezone.now() + timedelta(days=1))
         enqueue("unreliable", 60, unreliable, limit=Limit(30, key="flaky"))
         enqueue("messages", 30, await_message)
@@ -114,7 +116,7 @@ class Backlog:
         # Django's own update(), because only the package's statements are measured.
         holders = Job.objects.due().filter(gated=True)
         QuerySet.update(holders, available_at=Ahead(-60), progress_at=None)
-        for queue in (*QUEUES, "unreliable", "messages", "pair", "batch"):
+        for queue in (*QUEUES, "unreliable", "messages", "pair", "batch", "followers"):
             bench = Bench(queues=[queue], concurrency=5)
             bench.context.admitter.note_gates()
             for _ in range(2):
