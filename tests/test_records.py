@@ -81,6 +81,12 @@ class CheckTests(SimpleTestCase):
         self.record_skip("the server has max_prepared_transactions = 0")
         self.assert_verdict(0, "Cannot run here: test_a")
 
+    def test_only_tests_that_were_skipped_without_an_excuse_are_tried_again(self):
+        skipped = {"needy": "has no server", "excused": "needs a superuser", "ran": "has no server"}
+        records.write(self.folder, found=[*skipped, "unselected"], ran=[], skipped=skipped)
+        records.write(self.folder, found=["ran"], ran=["ran"], skipped={})
+        self.assertEqual(records.only_skipped(self.folder), ["needy"])
+
     def test_program_is_an_excuse_only_while_it_is_missing(self):
         self.record_skip("needs a program")
         with mock.patch.dict(records.PROGRAMS, {"needs a program": "no-such-program"}):

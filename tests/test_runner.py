@@ -167,3 +167,22 @@ class SelectionTests(SimpleTestCase):
             with mock.patch(f"{__name__}.TAGS", ["locks"], create=True):
                 self.assertEqual(regular.is_selected(test), expected, tags)
                 self.assertTrue(full.is_selected(test), tags)
+
+    def test_long_test_runs_on_one_database_unless_it_has_the_tag_dialect(self):
+        jobs = {
+            "sqlite": Runner(exhaustive=True, exclude_tags=["on-postgresql"]),
+            "postgresql": Runner(job_tags=["locks", "pages", "faults"], exclude_tags=["full-only"]),
+            "mariadb": Runner(job_tags=["dialect"]),
+        }
+        for tags, expected in (
+            ({"lengthy"}, ["sqlite"]),
+            ({"lengthy", "pages"}, ["postgresql"]),
+            ({"exhaustive", "locks"}, ["postgresql"]),
+            ({"alone"}, ["sqlite"]),
+            ({"alone", "faults"}, ["postgresql"]),
+            ({"exhaustive", "dialect"}, [*jobs]),
+            ({"alone", "dialect"}, [*jobs]),
+        ):
+            test = type("Sample", (TestCase,), {"tags": tags})()
+            found = [name for name, job in jobs.items() if job.is_selected(test)]
+            self.assertEqual(found, expected, tags)

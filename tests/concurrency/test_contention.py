@@ -12,7 +12,7 @@ from django_nobroker.models import Attempt
 
 from .stage import DEADLINE, QUICK, ProcessTestCase
 
-TAGS = ["faults", "load"]
+TAGS = ["dialect", "faults", "load"]
 
 
 class Repeating(threading.Thread):

@@ -13,7 +13,7 @@ from tests.support.counters import create_counters
 
 from .stage import QUICK, ProcessTestCase
 
-TAGS = ["faults"]
+TAGS = ["dialect", "faults"]
 
 
 class OneKillTests(ProcessTestCase):

@@ -12,7 +12,7 @@ from tests.support.processes import alone
 
 from .stage import DEADLINE
 
-TAGS = ["faults"]
+TAGS = ["dialect", "faults"]
 
 # Seconds for which the second one is left waiting for the first. Too short, and less is tested.
 APART = 0.3

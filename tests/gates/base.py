@@ -15,6 +15,7 @@ from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.models.tickets import LEGAL_TICKETS, NOT_REACHED
 from django_nobroker.transitions.gates.gatekeeper import Gatekeeper
 from django_nobroker.values.queue_filter import QueueFilter
+from tests.support import IS_FULL
 from tests.support.work import DEADLINE
 
 HOUR = 3600
@@ -24,7 +25,7 @@ def seeds():
     """Return GATES_SEEDS seeds, starting at GATES_FIRST_SEED, which is a number or "fresh"."""
     wanted = os.environ.get("GATES_FIRST_SEED", "0")
     first = secrets.randbelow(10**9) if wanted == "fresh" else int(wanted)
-    return range(first, first + int(os.environ.get("GATES_SEEDS", 3)))
+    return range(first, first + int(os.environ.get("GATES_SEEDS", 3 if IS_FULL else 1)))
 
 
 def admit(*free):

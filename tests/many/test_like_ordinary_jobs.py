@@ -13,6 +13,7 @@ from django.test import TestCase, tag
 
 from django_nobroker import Job, Reject, Retry
 from django_nobroker.testing import run_due
+from tests.support import IS_FULL
 
 from . import tasks
 from .tasks import ManyCase, calls
@@ -20,7 +21,7 @@ from .tasks import ManyCase, calls
 TAGS = ["locks"]
 
 FIRST_SEED = int(os.environ.get("MANY_FIRST_SEED", 0))
-SEEDS = int(os.environ.get("MANY_SEEDS", 12))
+SEEDS = int(os.environ.get("MANY_SEEDS", 12 if IS_FULL else 4))
 # That of `tasks.plain`.
 SIZE = 10
 

@@ -5,7 +5,7 @@
 - `test_stopping` runs the combinations, and makes the same assertions about each.
 - `repeated` runs only when it is named.
 
-By default each job meets each stop and each worker, but not each pair of them.
+By default each job runs once. With --full it meets each stop and each worker, but not each pair.
 
 ORDINARY_JOBS     comma-separated names of jobs, or "all", to run with every stop on every worker
 ORDINARY_PACKAGE  a checkout of another release, whose workers are tested instead

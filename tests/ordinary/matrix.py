@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+from tests.support import IS_FULL
+
 # Seconds. See `handlers`.
 TIME_LIMIT = 3600
 
@@ -73,10 +75,12 @@ KINDS = (PLAIN, PROCESSES, PRELOAD, SLOTS)
 
 
 def sample(stop, kind):
-    """Return a third of the jobs, such that each job still meets each stop and each worker."""
+    """Return some jobs, such that each runs once or, with --full, meets each stop and worker."""
     if stop is SECOND_SIGNAL:
         # It leads to the same shutdown as --shutdown-timeout.
         return (BY_NAME["except_exception"],)
+    if not IS_FULL:
+        return JOBS[STOPS.index(stop) * len(KINDS) + KINDS.index(kind) :: len(STOPS) * len(KINDS)]
     return JOBS[(KINDS.index(kind) - STOPS.index(stop)) % len(STOPS) :: len(STOPS)]
 
 

@@ -4,4 +4,4 @@ The statements are those that the package sends: each is explained just before i
 large tables have 30,000 rows; NOBROKER_PLAN_ROWS=1000000 in the environment makes it a million.
 """
 
-TAGS = ["locks", "plans"]
+TAGS = ["dialect", "locks", "plans"]

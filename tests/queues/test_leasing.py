@@ -13,7 +13,7 @@ from tests.support.rows import LATE_RETRIES
 
 from ..support.rows import alter, bring_forward, expire, seen_expired
 
-TAGS = ["locks", "writes"]
+TAGS = ["dialect", "locks", "writes"]
 
 
 class HolderTests(TestCase):

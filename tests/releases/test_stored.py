@@ -20,6 +20,8 @@ from tests.support.work import Quiet
 from . import FIRST, PREVIOUS, run_in
 from .rows import first
 
+TAGS = ["dialect"]
+
 PROGRAM = """
 from django.core.management import call_command
 from tests.releases.rows import {module}

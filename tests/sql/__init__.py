@@ -1,1 +1,1 @@
-TAGS = ["driver", "inserts", "locks", "writes"]
+TAGS = ["dialect", "driver", "inserts", "locks", "writes"]

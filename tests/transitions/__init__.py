@@ -1,1 +1,1 @@
-TAGS = ["inserts", "locks", "writes"]
+TAGS = ["dialect", "inserts", "locks", "writes"]
