@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django.apps import apps
 from django.contrib import admin
 from django.contrib.admin.utils import quote
 from django.db.models import Model
@@ -24,6 +23,7 @@ from ..reports.jobs.states import status_of
 from ..tasks.databases import job_databases
 from ..transitions import termination
 from ..values.keys import subject_of
+from ..values.names import model_of
 from .annotated import with_time
 from .display import cells
 
@@ -110,11 +110,8 @@ def address(site: admin.AdminSite, model: type[Model], pk: Any) -> str:
 def subject_url(request: HttpRequest, site: admin.AdminSite, subject: str | None) -> str:
     """Return the URL of the subject's change page, if it has one and the user may view it."""
     label, colon, pk = (subject or "").partition(":")
-    try:
-        model = apps.get_model(label)
-    except (LookupError, ValueError):
-        return ""
-    if not colon or not site.is_registered(model):
+    model = model_of(label)
+    if model is None or not colon or not site.is_registered(model):
         return ""
     if not site.get_model_admin(model).has_view_permission(request):
         return ""

@@ -8,13 +8,16 @@ from types import ModuleType
 from unittest import mock, skipUnless
 
 from django.apps import apps
+from django.contrib import admin
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db.models import Value
-from django.test import TestCase, tag
+from django.test import RequestFactory, TestCase, tag
 from django.test.utils import extend_sys_path
 
-from django_nobroker import Batch, Job, Queue
+from django_nobroker import Batch, Job, Queue, forget
+from django_nobroker.admin.subjects import subject_url
+from django_nobroker.reports.deploy_check import lost_subjects
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import enqueued
 from tests.support.rows import insert
@@ -106,3 +109,37 @@ class ProxyTests(TestCase):
         with Batch(subject=self.group) as batch:
             Queue().enqueue(1, batch=batch)
         self.assertEqual([one.id for one in Batch.about(self.team)], [batch.id])
+
+
+class SwappedModelTests(TestCase):
+    """Groups stand in for a custom user model, because they have a table and an admin page."""
+
+    def setUp(self):
+        self.enterContext(self.settings(AUTH_USER_MODEL="auth.Group"))
+        self.user = Group.objects.create(name="ann")
+        self.old_name = f"auth.user:{self.user.pk}"
+
+    def test_both_labels_find_the_same_jobs_newest_first(self):
+        jobs = [Queue().enqueue(1, subject=name) for name in (self.old_name, self.user)]
+        for name in (self.old_name, self.user):
+            with self.subTest(name):
+                self.assertEqual(list(Job.objects.about(name)), jobs[::-1])
+
+    def test_forget_deletes_the_jobs_under_both_labels_and_no_others(self):
+        others = [f"auth.user:{self.user.pk + 1}", f"auth.permission:{self.user.pk}"]
+        for name in (self.user, self.old_name):
+            with self.subTest(name):
+                for subject in (self.old_name, self.user, *others):
+                    Queue().enqueue(1, subject=subject)
+                forget(name)
+                self.assertEqual(set(Job.objects.values_list("subject", flat=True)), set(others))
+
+    def test_swapped_label_links_to_the_page_of_the_replacement(self):
+        request = RequestFactory().get("/")
+        request.user = mock.Mock()
+        url = subject_url(request, admin.site, self.old_name)
+        self.assertEqual(url, f"/admin/auth/group/{self.user.pk}/change/")
+
+    def test_deploy_check_does_not_report_the_swapped_label_as_lost(self):
+        Queue().enqueue(1, subject=self.old_name)
+        self.assertEqual(list(lost_subjects("default")), [])
