@@ -1,6 +1,9 @@
 """How many statements run_due() sends, since each of a site's tests pays for them."""
 
+from django.contrib.auth.models import Group
+from django.db import connection
 from django.test import TestCase, tag
+from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue
 from django_nobroker.testing import run_due
@@ -25,3 +28,18 @@ class CostTests(Fast, Quiet, TestCase):
         with counted() as counter:
             self.assertEqual(run_due(handler=drip, skip_delays=True).succeeded, 1)
         self.assertEqual(sum("nobroker_batch" in one for one in counter.statements), 1)
+
+    def test_captured_queries_include_those_of_jobs_and_of_the_test(self):
+        def count(job):
+            Group.objects.count()
+
+        async def acount(job):
+            await Group.objects.acount()
+
+        for handler in (count, acount):
+            with self.subTest(handler.__name__):
+                Queue().enqueue_many([1, 2])
+                with CaptureQueriesContext(connection) as queries:
+                    Group.objects.count()
+                    run_due(handler=handler)
+                self.assertEqual(sum("auth_group" in query["sql"] for query in queries), 3)
