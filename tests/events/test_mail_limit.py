@@ -67,6 +67,14 @@ class MailLimitTests(TransactionTestCase):
         self.assertEqual(self.mails_after(["down"] * 6), FIVE)
 
     @tag("lengthy")
+    def test_hour_counts_from_its_first_mail(self):
+        mails = []
+        for minute in (*range(6), *range(60, 66)):
+            self.clock.return_value = 60 * minute
+            mails += self.mails_after(["down"])
+        self.assertEqual(mails, FIVE * 2)
+
+    @tag("lengthy")
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_dead_tasks_count_apart_from_other_jobs(self):
         self.mails_after(["down"] * 5)
