@@ -1,6 +1,7 @@
 """Weights divide a worker's time, on a simulated clock and under the real command."""
 
 from collections import Counter, deque
+from itertools import pairwise
 
 from django.core.management import CommandError, call_command
 from django.test import SimpleTestCase, TestCase
@@ -15,14 +16,17 @@ from tests.support.work import Quiet, work, worker
 from tests.support.workbench import Bench
 
 WEIGHTED = {"queues": ("urgent", "low"), "weights": (3, 1)}
+SHOPS = {f"shop{number}": 3 if number % 2 else 1 for number in range(50)}
 
 
 class Slot:
     """One slot that claims up to 50 jobs at a time, and runs them."""
 
-    def __init__(self):
+    def __init__(self, **options):
         self.held = deque()
-        options = WorkerOptions.checked(**WEIGHTED)
+        # The queue of each claim, and the number of its jobs.
+        self.claims = []
+        options = WorkerOptions.checked(**WEIGHTED | options)
         self.shares = Shares(options, lambda: [(queue, 0.0) for queue in self.held])
 
     def run(self, seconds, **durations):
@@ -32,6 +36,7 @@ class Slot:
             self.shares.update()
             due = sorted(durations, key=self.shares.order)
             self.held += [due[0]] * self.shares.limit(50, due)
+            self.claims.append((due[0], len(self.held)))
             self.shares.note_served(due[0])
             while self.held:
                 queue = self.held.popleft()
@@ -67,6 +72,26 @@ class SharesTests(SimpleTestCase):
             (["a:3", "org-*", "a"], False, (["a", "org-*"], (4, 1))),
         ):
             self.assertEqual(split_weights(entries, in_turn=in_turn), expected)
+
+
+class ManyQueuesTests(SimpleTestCase):
+    def setUp(self):
+        self.slot = Slot(queues=tuple(SHOPS), weights=tuple(SHOPS.values()))
+        self.shares = self.slot.run(30, **dict.fromkeys(SHOPS, 0.002))
+
+    def test_short_jobs_are_claimed_in_batches(self):
+        # An entry's first claim has one job, which shows how long its jobs take.
+        sizes = [size for _, size in self.slot.claims[len(SHOPS) :]]
+        self.assertGreater(min(sizes), 10)
+
+    def test_time_is_divided_by_the_weights(self):
+        for queue, weight in SHOPS.items():
+            self.assertAlmostEqual(self.shares[queue] * sum(SHOPS.values()) / weight, 1, delta=0.15)
+
+    def test_light_queue_waits_for_about_one_claim_of_each_other_queue(self):
+        turns = [turn for turn, (queue, _) in enumerate(self.slot.claims) if queue == "shop0"]
+        turns.append(len(self.slot.claims))
+        self.assertLess(max(after - before for before, after in pairwise(turns)), 2 * len(SHOPS))
 
 
 class ClaimTests(Quiet, TestCase):
