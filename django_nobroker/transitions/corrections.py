@@ -7,6 +7,7 @@ masked by the secrets in the payload, and would show it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from django.db import transaction
 
@@ -78,12 +79,13 @@ def _forget_secrets(job: Job, payload_text: str) -> None:
     before = Redactor(keys).learn(job.payload_text, keys, positions)
     after = Redactor(keys).learn(payload_text, keys, positions)
     gone = before.without(after)
-    logs.payload_changed(job, gone.hide if gone else str)
+    hide = partial(gone.hide, others=after.repeats)
+    logs.payload_changed(job, hide if gone else str)
     if not gone:
         return
 
     def masked(text: str | None) -> str | None:
-        return text and gone.hide(text)
+        return text and hide(text)
 
     alias = job._state.db
     attempts = Attempt.objects.using(alias).filter(job=job.pk)

@@ -5,7 +5,7 @@ It takes a few small queries, however many jobs there are.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
@@ -142,8 +142,6 @@ def _gate(job: Job, now: datetime) -> list[Wait]:
     blockage = gates.why_blocked(job, now) if job.is_blocked else None
     if blockage is None:
         return []
-    # A key may repeat a secret of the job.
-    blockage = replace(blockage, text=JobTexts(job).hide(blockage.text))
     return [Wait(WaitReason.BLOCKED, detail=str(blockage), blockage=blockage)]
 
 
