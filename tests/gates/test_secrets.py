@@ -2,12 +2,18 @@
 
 import re
 
+from django.apps import apps
+from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
+from django.db.models.signals import post_migrate
 from django.test import TestCase
 from django.urls import reverse
 
-from django_nobroker import Limit, Queue
+from django_nobroker import Job, Limit, Queue, Snooze, transitions
 from django_nobroker.models import KeyControl, Ticket
+from django_nobroker.testing import run_due
+from tests.support.admin.users import staff
+from tests.support.admin_pages import JOBS
 from tests.support.commands import as_json, nobroker
 
 from .base import admit
@@ -78,3 +84,65 @@ class RepeatedSecretTests(SecretTests):
         payload = '{"dsn": "scott/replaced-one@orcl", "password": "replaced-one"}'
         data = {"payload": payload, "seen": self.client.get(url).context["edit"].seen, "save": ""}
         self.assertContains(self.client.post(url, data), "is repeated in the key of a gate")
+
+
+class DeletedJobsTests(TestCase):
+    """A pause or a count outlives the jobs that tell where the key's secret is."""
+
+    KEY = f"db:scott/{SECRET}@orcl"
+
+    def setUp(self):
+        self.client.force_login(staff("view_job", "pause_key"))
+        payload = {"dsn": f"scott/{SECRET}@orcl", "password": SECRET}
+        Queue().enqueue(payload, limit=Limit(1, key="db:{dsn}"))
+        admit()
+        [self.shown] = [row["key"] for row in as_json("keys")]
+        self.link = f"{JOBS}gates/{self.shown.encode().hex()}/"
+
+    def assert_stays_masked(self):
+        Job.objects.all().delete()
+        admit()
+        self.assertEqual([row["key"] for row in as_json("keys")], [self.shown])
+        self.client.post(self.link, {"action": "pause"})
+        self.assertEqual(KeyControl.objects.get().paused_until.year, 9000)
+        urls = [self.link, *(f"{JOBS}{page}/" for page in ("gates", "overview", "log"))]
+        texts = [self.client.get(url).text.replace("<wbr>", "") for url in urls]
+        for text in (*texts, str([*LogEntry.objects.values()]), str(KeyControl.objects.get())):
+            self.assertIn("db:scott/", text)
+            self.assertNotRegex(text, f"{SECRET}|{SECRET.encode().hex()}")
+
+    def test_paused_key_stays_masked(self):
+        transitions.pause_key("default", self.KEY)
+        self.assert_stays_masked()
+
+    def test_resized_key_stays_masked(self):
+        transitions.resize_key("default", self.KEY, 2)
+        self.assert_stays_masked()
+
+    def test_key_that_a_job_has_paused_stays_masked(self):
+        def handler(job):
+            raise Snooze(3600, pause=self.KEY)
+
+        run_due("default", handler)
+        self.assert_stays_masked()
+
+    def test_key_of_an_older_release_stays_masked_after_migrate(self):
+        KeyControl.objects.update(override=2)
+        config = apps.get_app_config("nobroker")
+        post_migrate.send(config, app_config=config, using="default", plan=[], verbosity=0)
+        self.assert_stays_masked()
+
+    def test_old_link_to_an_unused_key_does_not_unmask_it(self):
+        Job.objects.all().delete()
+        admit()
+        page = self.client.get(self.link).text.replace("<wbr>", "")
+        self.assertIn("db:scott/", page)
+        self.assertNotIn(SECRET, page)
+
+    def test_key_without_a_secret_stays_readable(self):
+        Queue().enqueue(
+            {"repo": "acme/site@v1.2", "password": SECRET}, limit=Limit(1, key="{repo}")
+        )
+        transitions.pause_key("default", "acme/site@v1.2")
+        Job.objects.all().delete()
+        self.assertIn("limit:acme/site@v1.2", [row["key"] for row in as_json("keys")])
