@@ -57,6 +57,7 @@ def unsaved(payload, **columns):
 
 
 class TextTests(SimpleTestCase):
+    @tag("lengthy")
     def test_every_character_in_every_form_is_masked(self):
         chance = random.Random(SEED)
         for form in FORMS:
@@ -172,6 +173,7 @@ class SiteTests(Quiet, TestCase):
         self.assertIn(f"db:scott/{MASK}@prod", page)
         self.assert_no_leak(page)
 
+    @tag("lengthy")
     def test_stored_error_of_a_job_with_a_large_payload_has_no_tail(self):
         job = self.enqueue(DSN, PASSWORD, text="x " * 300_000)
         run_due("default", connect)
