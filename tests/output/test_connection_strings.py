@@ -89,8 +89,11 @@ class TextTests(SimpleTestCase):
         self.assertEqual(shown["dsn"], f"host=db5 password={MASK} 1 dbname=shop")
 
     def test_payload_stays_editable_if_a_pattern_matches_the_whole_password(self):
-        payload = {"dsn": "postgres://ann:open-sesame@db/shop", "password": "open-sesame"}
-        self.assertFalse(JobTexts(unsaved(payload)).repeats_secret)
+        for payload in (
+            {"dsn": "postgres://ann:open-sesame@db/shop", "password": "open-sesame"},
+            {"headers": "Authorization: Bearer abcd1234efgh", "auth": "Bearer abcd1234efgh"},
+        ):
+            self.assertFalse(JobTexts(unsaved(payload)).repeats_secret)
 
     def test_every_character_in_every_form_of_a_key_is_masked(self):
         chance = random.Random(SEED)
