@@ -14,7 +14,8 @@ django.setup()
 from django.urls import reverse
 
 reverse("admin:index")
-print(*(name for name in sys.modules if name.partition(".")[0] == "django_nobroker"))
+PACKAGES = ("django_nobroker", "django_multitenant", "django_tenants")
+print(*(name for name in sys.modules if name.partition(".")[0] in PACKAGES))
 """
 MOST_MODULES = 240
 LATE = (
@@ -39,6 +40,7 @@ class StartTests(SimpleTestCase):
         loaded = finish(spawn("-c", PROGRAM, env=environment())).split()
         found = [name for name in (*EARLY, *LATE) if f"django_nobroker.{name}" in loaded]
         self.assertEqual(found, list(EARLY))
+        self.assertEqual([name for name in loaded if not name.startswith("django_nobroker")], [])
         self.assertLessEqual(len(loaded), MOST_MODULES)
 
     def test_project_with_one_database_has_no_urls_for_others(self):

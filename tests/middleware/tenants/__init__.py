@@ -1,1 +1,1 @@
-"""A django-tenants project that uses the middleware printed in the guide."""
+"""A project with django-tenants, whose cases run in a process of their own."""

@@ -1,3 +1,4 @@
+from django.db import models
 from django_tenants.models import DomainMixin, TenantMixin
 
 
@@ -7,3 +8,7 @@ class Customer(TenantMixin):
 
 class Domain(DomainMixin):
     pass
+
+
+class Note(models.Model):
+    text = models.TextField()

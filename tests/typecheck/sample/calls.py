@@ -21,11 +21,13 @@ from django_nobroker import (
     Worker,
     WorkerStats,
     aforget,
+    aforget_tenant,
     aschedule,
     asend,
     async_wait,
     aunschedule,
     forget,
+    forget_tenant,
     schedule,
     send,
     transitions,
@@ -166,6 +168,7 @@ def everyday_calls(user: User, job: Job) -> None:
     assert_type(unschedule("sync"), bool)
     schedule("digest:2", send_welcome, args=[2], every=60, subject=user)
     assert_type(forget(user), tuple[int, dict[str, int]])
+    assert_type(forget_tenant(7), tuple[int, dict[str, int]])
     result = add.using(timeout=600).enqueue(1)
     queue = Queue("emails")
     queue.enqueue("a", timeout=timedelta(minutes=1))
@@ -181,6 +184,7 @@ async def everyday_calls_from_async_code(user: User, job: Job) -> None:
     await aschedule("digest:1", "sample.tasks.send_welcome", kwargs={"pk": 1}, every=60)
     assert_type(await aunschedule("digest:1"), bool)
     assert_type(await aforget("customer:7"), tuple[int, dict[str, int]])
+    assert_type(await aforget_tenant("acme"), tuple[int, dict[str, int]])
     await job.aset_progress(1)
     assert_type(await Job.objects.filter(subject__in=[user]).areschedule(timezone.now()), int)
 
