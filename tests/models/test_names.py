@@ -17,6 +17,7 @@ from django.test.utils import extend_sys_path
 
 from django_nobroker import Batch, Job, Queue, forget
 from django_nobroker.admin.subjects import subject_url
+from django_nobroker.models import tenants
 from django_nobroker.reports.deploy_check import lost_subjects
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import enqueued
@@ -139,6 +140,13 @@ class SwappedModelTests(TestCase):
         request.user = mock.Mock()
         url = subject_url(request, admin.site, self.old_name)
         self.assertEqual(url, f"/admin/auth/group/{self.user.pk}/change/")
+
+    def test_swapped_label_names_a_tenants_row_if_only_the_replacement_is_one(self):
+        with (
+            self.settings(AUTH_USER_MODEL="sessions.Session"),
+            mock.patch.object(tenants, "_tenant_apps", return_value=["django.contrib.sessions"]),
+        ):
+            self.assertTrue(tenants.names_tenants_row(self.old_name))
 
     def test_deploy_check_does_not_report_the_swapped_label_as_lost(self):
         Queue().enqueue(1, subject=self.old_name)
