@@ -14,6 +14,7 @@ from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Schedule
 from django_nobroker.tasks import SUPPORTED
 from django_nobroker.testing import advance, enqueued, run_due
+from django_nobroker.transitions.unwanted import UNWANTED_DEAD
 from tests.support.processes import alone
 from tests.support.work import Quiet
 
@@ -115,6 +116,9 @@ class StoredRowsTests(Quiet, TransactionTestCase):
         self.addCleanup(previous.calls.clear)
         schedule = Schedule.objects.get()
         self.assertEqual((schedule.task, schedule.jitter), (previous.note.module_path, 600))
+        self.assertEqual(schedule.job_subject, "site")
+        self.assertEqual(Job.objects.get(UNWANTED_DEAD).payload, "withdrawn")
+        self.assertEqual(self.payloads_run("statements"), ["order:1", "mail"])
 
         # The stored keys are those that this release derives.
         previous.limited.enqueue("third", token="sk_live_0123456789")
