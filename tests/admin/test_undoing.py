@@ -63,7 +63,7 @@ class UndoTests(Quiet, PageTestCase):
         self.confirm(self.press(page, "Resume"))
         self.assertEqual(self.days(), [30, 40])
 
-    @tag("lengthy")
+    @tag("dialect", "lengthy")
     def test_job_that_was_cancelled_by_its_parent_keeps_its_time(self):
         parent = Queue().enqueue(1)
         Queue().enqueue(2, delay=30 * DAY, after=parent)

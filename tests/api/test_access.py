@@ -127,6 +127,7 @@ class LeaseTokenTests(APIMixin, TestCase):
         for token in ("1", "1:", "é:\ud800", self.job["token"][:-1]):
             self.assert_refused(token)
 
+    @tag("dialect")
     def test_token_of_another_job_is_refused(self):
         self.assert_refused(self.claim()["token"])
 

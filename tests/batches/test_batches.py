@@ -167,6 +167,7 @@ class CancelTests(WorkflowMixin, TestCase):
         batch.cancel(terminate=True)
         self.assertEqual(len(termination.requested("default", running)), 2)
 
+    @tag("dialect")
     def test_spares_another_batch_that_shares_a_done_member(self):
         with Batch() as first:
             self.queue.enqueue("shared", job_id="key", batch=first)

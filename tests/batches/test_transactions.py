@@ -7,7 +7,7 @@ from unittest import mock, skipIf
 
 from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Batch, Job, Limit, QueueError, transitions
 from django_nobroker.models import Step, Ticket
@@ -22,6 +22,7 @@ STRIDE = 10**8 if connection.vendor == "sqlite" else 100
 
 
 @skipIf(connection.vendor == "sqlite", "SQLite has a single writer")
+@tag("dialect")
 class ConcurrencyTests(WorkflowMixin, TransactionTestCase):
     """Where one thread uses both connections, any wait for a lock would never end."""
 
@@ -111,6 +112,7 @@ class LoaddataTests(WorkflowMixin, TransactionTestCase):
             call_command("loaddata", path, verbosity=0)
         return highest
 
+    @tag("dialect")
     @not_on_citus("loaddata cannot reset the sequences of a distributed schema")
     def test_new_jobs_get_no_id_that_a_loaded_row_refers_to(self):
         member = {"kind": "member", "state": "done"}

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.db import OperationalError, connection, connections
-from django.test import TestCase, TransactionTestCase, override_settings, skipUnlessDBFeature
+from django.test import TestCase, TransactionTestCase, override_settings, skipUnlessDBFeature, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Queue, Reject, Snooze
@@ -173,6 +173,7 @@ class FaultTests(Counted, TransactionTestCase):
             thread.answer()
         self.assertCounted(40)
 
+    @tag("dialect")
     @skipUnlessDBFeature("has_select_for_update")
     def test_worker_settles_and_signs_off_while_the_counters_are_locked(self):
         count_attempts(NAME, done=[1])

@@ -142,6 +142,7 @@ class BacklogTests(GatesMixin, TestCase):
 
 @also_prepared
 class GroupTests(TestCase):
+    @tag("dialect")
     def test_groups_and_their_due_tickets_equal_those_of_the_orm(self):
         times = {"a": [None, -2, -1, 60], "a-": [60], "ab": [None], "b": [-3], "": [None, -1]}
         Ticket.objects.bulk_create(

@@ -484,6 +484,7 @@ class UnclaimedTests(Quiet, GatesMixin, TestCase):
         Ticket.objects.update(queue="")
         self.assertEqual(free_worker("default"), ["urgent"])
 
+    @tag("dialect")
     def test_only_a_queue_without_a_worker_is_logged(self):
         WorkerProcess.objects.create(identity="w", queues="bu*")
         for name in ("bulk", "news"):

@@ -4,7 +4,7 @@ from contextlib import suppress
 from unittest import mock
 
 from django.db import transaction
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import (
     Batch,
@@ -122,6 +122,7 @@ class EnqueueTests(GatesMixin, TestCase):
             self.queue.enqueue_on_commit({"shop": 1}, ordered="{shop}")
         self.assertEqual(Ticket.objects.get().gate, "ordered:1")
 
+    @tag("dialect")
     def test_any_value_makes_a_distinct_key(self):
         values = ["x" * 5000, "x" * 5001, "a\0", "a\n", "a", "🦆", "%s'", "", None, {"a": [1]}]
         self.queue.enqueue_many(values * 2, ordered="{payload}")

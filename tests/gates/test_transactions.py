@@ -3,7 +3,7 @@
 from unittest import skipIf
 
 from django.db import Error, connection, connections, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Batch, Limit, Queue, Rate, Unique, sql, transitions
@@ -16,6 +16,7 @@ from .base import HOUR, GatesMixin, admit, elapse, rows
 
 
 @skipIf(connection.vendor == "sqlite", "SQLite has a single writer")
+@tag("dialect")
 class LockTests(GatesMixin, TransactionTestCase):
     """Both connections are used by one thread, so any wait for a lock would never end."""
 

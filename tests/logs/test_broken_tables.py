@@ -133,7 +133,7 @@ class DutyTests(Quiet, TransactionTestCase):
             with self.subTest(fault.__name__, table=table):
                 self.assert_duties_go_on(fault(table))
 
-    @tag("exhaustive", "locks")
+    @tag("dialect", "exhaustive", "locks")
     @skipIf(connection.vendor == "sqlite", "SQLite can't lock one table")
     def test_table_is_locked(self):
         for table in TABLES:

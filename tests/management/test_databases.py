@@ -36,12 +36,14 @@ class SystemCheckTests(LedgerMixin, TestCase):
             found = [(one.id, one.obj) for one in self.found("default", "ledger")]
         self.assertIn(("nobroker.E010", "ledger"), found)
 
+    @tag("dialect")
     def test_database_that_is_left_out_is_named(self):
         [note] = self.found("default")
         self.assertEqual(note.id, "nobroker.I003")
         self.assertIn("check --database default --database ledger", note.hint)
         self.assertEqual(self.found("default", "ledger"), [])
 
+    @tag("dialect")
     def test_unreachable_database_is_named(self):
         with self.third_database("."):
             [note] = self.found("default", "ledger", "third")
@@ -54,6 +56,7 @@ class SystemCheckTests(LedgerMixin, TestCase):
             with self.subTest(options), override_settings(TASKS=tasks):
                 self.assertEqual(self.found("default"), [])
 
+    @tag("dialect")
     def test_servers_that_pass_for_mysql_are_called_untested(self):
         for version, name in (("8.0.11-TiDB-v7.5.0", "TiDB"), ("8.0.30-Vitess", "Vitess")):
             with (

@@ -157,7 +157,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             may_end.set()
         self.assertEqual(self.rows("state", "attempts"), [("ready", 1)] * 3 + [("done", 2)])
 
-    @tag("lengthy")
+    @tag("dialect", "lengthy")
     def test_time_limit_interrupts_a_sync_function(self):
         def query(items):
             try:

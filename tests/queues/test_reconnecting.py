@@ -3,7 +3,7 @@
 from unittest import skipIf, skipUnless
 
 from django.db import Error, connection, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Batch, Job, Queue, send, task, unschedule, wait
 from django_nobroker.tasks import SUPPORTED
@@ -43,6 +43,7 @@ class DeadConnectionTests(TransactionTestCase):
             self.fails_once(getattr(self.queue, name), [1])
         self.assertEqual(Job.objects.count(), 3)
 
+    @tag("dialect")
     def test_consumer_goes_on(self):
         self.queue.enqueue(1)
         self.fails_once(self.queue.nack, self.fails_once(self.queue.lease_one), delay=0)

@@ -89,6 +89,7 @@ class WaitingTests(TestCase):
         first = reasons.obstacles(row, row.now)[0]
         self.assertIn("start another worker process", reasons.explain(row, first, row.now))
 
+    @tag("dialect")
     def test_count_of_jobs_ahead_is_capped(self):
         self.queue.enqueue_many(range(reasons.MOST_AHEAD + 20))
         self.queue.enqueue_many(range(20), priority=3)

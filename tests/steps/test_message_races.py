@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 from django.db import connection, transaction
-from django.test import TransactionTestCase, skipUnlessDBFeature
+from django.test import TransactionTestCase, skipUnlessDBFeature, tag
 
 from django_nobroker import Job, Queue, send, transitions
 from django_nobroker.models import Attempt
@@ -15,6 +15,7 @@ from tests.support.work import DEADLINE, Background, Quiet, elsewhere, eventuall
 
 
 @skipUnlessDBFeature("has_select_for_update")
+@tag("dialect")
 class OpenSendTests(Quiet, TransactionTestCase):
     def race(self, point, *, commit):
         """Send when the handler is at a point, and end the transaction after it has gone on."""

@@ -76,6 +76,7 @@ class UrgencyTests(HeldCase):
         enqueue(mail)
         self.assertEqual(self.next_jobs(), ["mail"])
 
+    @tag("dialect")
     def test_job_behind_a_paused_one_precedes_a_lower_priority(self):
         enqueue(charge, queue="bulk", priority=1)
         enqueue(mail, queue="bulk", priority=1)
@@ -137,6 +138,7 @@ class BacklogTests(HeldCase):
             self.bench.finish(*self.claimed)
         self.assertEqual(started, [result.id for result in mails])
 
+    @tag("dialect")
     def test_second_paused_task_in_the_backlog_is_held_too(self):
         transitions.pause_task("default", refund)
         enqueue(charge, 10)

@@ -3,7 +3,7 @@
 from unittest import mock, skipIf
 
 from django.db import connection, connections
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from tests.support.roles import Role, forget_shortages
 from tests.support.work import Background, Quiet, worker
@@ -23,6 +23,7 @@ class WarningTests(Quiet, TransactionTestCase):
         with Background(worker(lambda job: None, **options)) as up:
             up.wait()
 
+    @tag("dialect")
     def test_worker_that_could_use_up_the_connections_names_the_option(self):
         with self.assertLogs("django_nobroker", "WARNING") as logs:
             self.run_worker(concurrency=16)

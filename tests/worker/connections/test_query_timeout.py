@@ -131,6 +131,7 @@ class AnswerTests(Quiet, TransactionTestCase):
         self.assertEqual(connecting.call_args.kwargs["connect_timeout"], 5)
         self.assertEqual(connection.settings_dict["OPTIONS"], before)
 
+    @tag("dialect")
     def test_setup_queries_of_a_new_connection_time_out(self):
         # The statements by which Django, or the worker, sets up a session.
         words = {"postgresql": b"set_config", "mysql": b"lock_wait_timeout"}

@@ -31,6 +31,7 @@ from tests.support.work import eventually
 TAGS = ["locks"]
 
 
+@tag("dialect")
 class TransactionTests(ProgressCase):
     def report_and_watch(self, job):
         for fraction in (0.25, 0.5):
@@ -213,6 +214,7 @@ class CopyTests(ProgressCase):
         self.assertEqual(Group.objects.count(), 1)
 
 
+@tag("dialect")
 class LockTests(ProgressCase):
     @not_on_citus("a session's lock timeout doesn't reach the jobs' node")
     def test_lock_timeout_does_not_fail_the_job(self):
@@ -275,6 +277,7 @@ class LockTests(ProgressCase):
 
 
 @needs_own_sql
+@tag("dialect")
 class CharacterSetTests(ProgressCase):
     def setUp(self):
         super().setUp()

@@ -207,6 +207,7 @@ class BurstTests(ProgressCase):
 
         self.finish(handler)
 
+    @tag("dialect")
     @on_servers
     def test_report_in_a_later_transaction_does_not_wait_for_a_renewal(self):
         def handler(job):

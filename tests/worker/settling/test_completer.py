@@ -4,7 +4,7 @@ from unittest import mock, skipIf, skipUnless
 
 from django.db import OperationalError, connection, transaction
 from django.db.backends.signals import connection_created
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Queue, Reject, Snooze, sql, transitions
 from django_nobroker.exceptions import Interrupted
@@ -193,6 +193,7 @@ class PauseTests(RunningCompleter):
 
 
 @skipIf(connection.vendor == "sqlite", "it has no row locks")
+@tag("dialect")
 class LockedTests(RunningCompleter):
     """Another transaction holds the row of one job that ended, for as long as it likes."""
 
@@ -314,6 +315,7 @@ class OutageTests(RunningCompleter):
 
 
 class LargeTests(Quiet, TestCase):
+    @tag("dialect")
     def test_a_commit_has_a_bounded_size(self):
         """A thousand results of a megabyte each are not put into one statement."""
         jobs = Queue().enqueue_many(range(10))

@@ -76,6 +76,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(set(states(*jobs)), {"done"})
         self.assertEqual(tuple(bench.counters.stats), (3, 3, 0, 0, 0))
 
+    @tag("dialect")
     def test_outcome_is_stored_if_each_idle_connection_is_cut(self):
         job = Queue().enqueue(1)
         bench = Bench()

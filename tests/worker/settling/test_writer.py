@@ -5,7 +5,7 @@ from itertools import product
 from unittest import mock
 
 from django.db import DataError, OperationalError, connection
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
@@ -72,6 +72,7 @@ class RefusalTests(WriterTestCase):
         self.assertEqual(states(refused.job, other.job), ["ready", "done"])
         self.assertEqual([record.job_id for record in logs.records], [refused.job.id])
 
+    @tag("dialect")
     def test_refused_outcome_announces_no_successors(self):
         [completion] = self.completions()
         completion.successors = [Job()]

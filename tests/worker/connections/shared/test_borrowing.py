@@ -9,6 +9,7 @@ from unittest import mock
 from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
+from django.test import tag
 
 from django_nobroker import Job, task
 from django_nobroker.exceptions import Terminated
@@ -183,6 +184,7 @@ class UrgencyTests(SyncJobsTestCase):
             eventually(lambda: is_cleaning.is_set() and len(self.line()) == 2)
             self.assertEqual(self.line(), [urgent, other])
 
+    @tag("dialect")
     def test_thread_outside_an_attempt_is_not_urgent(self):
         with self.working():
             self.start("hold")
