@@ -50,6 +50,7 @@ class NamesTests(SimpleTestCase):
         with self.assertRaisesMessage(AttributeError, "'Quue'"):
             django_nobroker.Quue  # noqa: B018
 
+    @tag("lengthy")
     def test_package_can_be_imported_from_settings(self):
         code = (
             "import sys; from django_nobroker import BackoffPolicy, Snooze, policy;"

@@ -116,6 +116,7 @@ class ActionLogTests(AskingMixin, TestCase):
         self.client.post(PAUSE)
         self.assertEqual(len(self.rows()), 1)
 
+    @tag("lengthy")
     def test_row_content_is_escaped(self):
         self.client.force_login(User.objects.create_superuser(EVIL))
         self.answer(self.ask("retry", dead(job_id=EVIL)))

@@ -269,6 +269,7 @@ class PermissionTests(Asking):
             self.client.force_login(staff("view_job", permission, name=f"only {permission}"))
             self.assertEqual(self.ask("run_now", [job], JOBS).status_code, code)
 
+    @tag("lengthy")
     def test_view_only_user_cannot_run_actions(self):
         question = self.ask("retry", dead())
         self.client.force_login(staff("view_job"))
@@ -284,6 +285,7 @@ class PermissionTests(Asking):
 
 
 class RequestInATransactionTests(AskingMixin, TransactionTestCase):
+    @tag("lengthy")
     def test_batches_commit_separately_under_atomic_requests(self):
         jobs, seen = dead(), []
 

@@ -47,6 +47,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
         self.confirm(question)
         self.assertEqual(states(*self.jobs), ["ready", "dead"])
 
+    @tag("lengthy")
     def test_commands_leave_it_out_and_say_so(self):
         for args in (
             ["dlq", "--requeue"],
@@ -59,10 +60,12 @@ class CancelledSubjectTests(Quiet, PageTestCase):
                 self.assertIn(NOTE, said.getvalue())
                 self.assertEqual(states(*self.jobs), ["ready", "dead"])
 
+    @tag("lengthy")
     def test_its_own_button_retries_it(self):
         self.client.post(LETTERS, row_buttons(self.client.get(LETTERS))["retry", self.cancelled.pk])
         self.assertEqual(states(*self.jobs), ["dead", "ready"])
 
+    @tag("lengthy")
     def test_after_a_retry_by_id_it_is_an_ordinary_job(self):
         nobroker("retry", str(self.cancelled.pk), "--yes")
         Queue().nack(Queue().lease_one())
@@ -100,6 +103,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
             Job.objects.filter(condition).cancel()
         self.assertEqual([*Job.objects.filter(UNWANTED_DEAD)], [self.cancelled])
 
+    @tag("lengthy")
     def test_on_dead_job_does_not_mark_its_own_dead_letter(self):
         job = Queue("chain").enqueue(1, subject="chain", max_attempts=1)
         work(policy(on_dead="hooks")(lambda job: 1 / 0), ["chain"])

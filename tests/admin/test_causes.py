@@ -163,6 +163,7 @@ class LikeTests(CauseCase):
         fail(error=OSError("unpaid"))
         self.assertEqual(self.listed(self.like(jobs[0])), {job.pk for job in jobs})
 
+    @tag("lengthy")
     def test_job_without_an_error_or_row_gets_a_message(self):
         job = Queue().enqueue(1)
         url = self.like(job)

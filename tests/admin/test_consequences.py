@@ -130,6 +130,7 @@ class ResultTests(ActionCase):
         self.client.post(url, {"action": "pause"})
         self.assertEqual(LogEntry.objects.get().object_repr, f"task {add.module_path}")
 
+    @tag("lengthy")
     @override_settings(USE_TZ=False)
     def test_timeline_shows_the_death_and_the_retry(self):
         letter = self.dead()

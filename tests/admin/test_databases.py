@@ -35,6 +35,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
     def both_states(self):
         return [[job.state for job in Job.objects.using(one)] for one in ("default", "ledger")]
 
+    @tag("lengthy")
     def test_each_list_shows_its_database_and_links_to_the_other(self):
         for url, other, shown, hidden in (
             (MAIN, LETTERS, "default", "ledger"),
@@ -139,6 +140,7 @@ class DatabaseTests(LedgerMixin, AskingMixin, TestCase):
                 self.assertContains(self.client.get(url), what)
                 self.assertNotContains(self.client.get(url.replace("@ledger/", "")), what)
 
+    @tag("lengthy")
     def test_permissions_and_masking_are_the_same(self):
         self.assertContains(self.client.get(f"{JOB}change/"), "s3cret")
         self.client.force_login(staff("view_job"))

@@ -60,6 +60,7 @@ class ExampleTests(QuestionCase):
         self.assertRegex(newer, r"refund\(.* bank · KeyError")
         self.assertRegex(older, r"charge\(.* emails · ValueError")
 
+    @tag("lengthy")
     def test_task_that_only_the_examples_share_is_not_named_for_all(self):
         for task, count in (("shop.charge", 5), ("shop.refund", 1), ("shop.charge", 5)):
             dead(count, task=task)

@@ -176,6 +176,7 @@ class CsvTests(TestCase):
         self.client.force_login(User.objects.create_superuser("root"))
         self.assertContains(self.download(), secret, count=5)
 
+    @tag("lengthy")
     def test_file_and_cells_are_limited(self):
         dead(3, last_error="x " * 20_000)
         self.assertIn('"jobs.csv"', self.download()["Content-Disposition"])

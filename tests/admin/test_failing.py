@@ -46,6 +46,7 @@ class FailingTests(TestCase):
         self.assertEqual(self.groups(), [])
         self.assertEqual(self.listed(), set())
 
+    @tag("lengthy")
     def test_due_retry_is_listed(self):
         [job] = fail()
         bring_forward(job)
@@ -56,6 +57,7 @@ class FailingTests(TestCase):
         alter(job, error_class="UnknownTask", unknown_since="2026-01-01T00:00Z")
         self.assertEqual(self.listed(), {job.pk})
 
+    @tag("lengthy")
     def test_retries_are_found_behind_a_large_backlog(self):
         jobs = fail(2)
         bring_forward(jobs[0])
@@ -106,6 +108,7 @@ class FailingTests(TestCase):
         queues = self.client.get(reverse("admin:nobroker_queuecontrol_changelist"))
         self.assertContains(queues, f'href="{JOBS}?queue=emails&amp;state=delayed"')
 
+    @tag("lengthy")
     def test_row_content_is_escaped_and_masked(self):
         fail(error=ValueError(f"{EVIL} hunter2"), payload={"password": "hunter2"})
         self.client.force_login(staff("view_job"))

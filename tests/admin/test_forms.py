@@ -26,6 +26,7 @@ class PayloadTests(PageTestCase):
         self.assertContains(self.save(pk, {"args": [1, 2, 3]}), "too many positional arguments")
         self.assertEqual(Job.objects.get().payload["args"], [1])
 
+    @tag("lengthy")
     def test_mask_without_its_number_is_refused(self):
         payload = {"password": "hunter2-secret", "url": "postgres://ann:s3cret-word@db/shop"}
         job = Queue().enqueue(payload)
@@ -50,6 +51,7 @@ class ScheduleTests(PageTestCase):
             self.client.post(f"{SCHEDULES}add/", fields)
         self.assertTrue(Schedule.objects.filter(name="idle").exists())
 
+    @tag("lengthy")
     def test_untouched_form_logs_no_change(self):
         form = self.client.get(self.PAGE).context["adminform"].form
         fields = {field.name: field.value() for field in form if field.value() is not None}

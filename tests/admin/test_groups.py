@@ -75,6 +75,7 @@ class GroupTests(TestCase):
     def test_no_dead_letters_give_no_groups(self):
         self.assertEqual(self.groups(), [])
 
+    @tag("lengthy")
     def test_page_groups_the_newest_and_shows_the_total(self):
         dead(5)
         with mock.patch.object(groups, "MOST_LETTERS", 3):
@@ -82,6 +83,7 @@ class GroupTests(TestCase):
             self.assertEqual(self.groups()[0].count, 3)
             self.assertEqual(self.groups(depth="all")[0].count, 5)
 
+    @tag("lengthy")
     @mock.patch.object(scanning, "LOOKED_THROUGH", 3)
     def test_list_of_a_group_covers_as_many_jobs_as_the_page(self):
         dead(5)

@@ -55,6 +55,7 @@ class JobPageTests(TestCase):
             self.assertEqual(inside.count(text), 21)
         self.assertNotContains(response, "<script>alert")
 
+    @tag("lengthy")
     def test_another_error_ends_a_run_of_attempts(self):
         _, entries = self.failures(*map(OSError, "aabaaa"))
         expected = ["3 attempts failed", "Attempt 3 failed", "2 attempts failed"]
@@ -134,6 +135,7 @@ class JobPageTests(TestCase):
         self.assertNotIn("<script>alert(", text)
         self.assertNotIn("{{ 14", text)
 
+    @tag("lengthy")
     def test_secrets_are_hidden_without_the_unmask_permission(self):
         job = Queue("emails").enqueue({"password": CANARY, "to": "ann"}, max_attempts=1)
         fail(job, ValueError(f"{CANARY} refused, and {json.dumps(CANARY)}, and {CANARY!r}"))

@@ -49,6 +49,7 @@ class BlockerTests(KeysCase):
         Ticket.objects.filter(gate="ordered:key").update(gate="ordered:hook:hunter2!")
         self.assertEqual(self.reason(waiter), "Ordering key “hook:●●●●●●”")
 
+    @tag("lengthy")
     def test_paused_key_is_named_before_a_full_one(self):
         gates = {"limit": Limit(1, key="shop"), "rate": Rate(9, per=60, key="api")}
         _, waiter = self.queue.enqueue_many("ab", **gates)

@@ -56,12 +56,14 @@ class BarTests(PageTestCase):
                     (count, opened["nobroker_bar"].current), (tab.total.jobs, tab.name)
                 )
 
+    @tag("lengthy")
     @mock.patch.object(counts, "MOST", 5)
     def test_backlog_is_capped_and_does_not_hide_the_other_states(self):
         page = self.client.get(JOBS)
         self.assertEqual(figures(page), self.expected | {"ready": "5+"})
         self.assertContains(page, "Not all jobs were counted.", count=1)
 
+    @tag("lengthy")
     @mock.patch.object(counts, "MOST", 2)
     @mock.patch.object(counts, "MOST_DEAD", 1)
     def test_every_count_that_may_be_incomplete_says_so(self):
@@ -70,6 +72,7 @@ class BarTests(PageTestCase):
         capped = {name for name, figure in found.items() if figure.endswith("+")}
         self.assertEqual(capped, {"ready", "scheduled", "retrying", "dead"})
 
+    @tag("lengthy")
     def test_bar_is_on_djangos_own_pages_too(self):
         for url in ("schedule/", "schedule/add/", f"job/{self.letter.pk}/history/"):
             with self.subTest(url):

@@ -46,11 +46,13 @@ class WindowTests(PageTestCase):
         self.assertEqual(self.listed(page), {job.pk for job in jobs[2:]})
         self.assertContains(page, "Only the newest 3 jobs")
 
+    @tag("lengthy")
     def test_large_number_opens_all_its_jobs(self):
         Queue("bulk").enqueue_many([None] * 5)
         due = self.client.get(QUEUES).context["rows"][0].at_present[0].number
         self.assertEqual((due.text, len(self.listed(self.client.get(due.url)))), ("5", 5))
 
+    @tag("lengthy")
     @mock.patch.object(stats, "MOST", 4)
     def test_backlog_is_counted_up_to_a_limit_that_hides_no_other_queue(self):
         Queue("mail").enqueue(None)
@@ -69,6 +71,7 @@ class WindowTests(PageTestCase):
 
 
 class NumberTests(PageTestCase):
+    @tag("lengthy")
     @override_settings(NOBROKER={"QUEUES": {"unused": {}}})
     def test_page_lists_every_known_queue(self):
         Queue("ready").enqueue(1)
@@ -81,6 +84,7 @@ class NumberTests(PageTestCase):
         names = [row.name for row in self.client.get(QUEUES).context["rows"]]
         self.assertEqual(names, ["busy", "dead", "leased", "paused", "ready", "unused"])
 
+    @tag("lengthy")
     def test_sums_of_the_counters_are_text_beside_links(self):
         fail_oddly.enqueue("no luck")
         run_due()
@@ -119,6 +123,7 @@ class NumberTests(PageTestCase):
         job = Queue().enqueue(None)
         self.assertEqual(self.listed(self.client.get(JOBS, {"task": "shop.any"})), {job.pk})
 
+    @tag("lengthy")
     def test_annotation_of_a_project_does_not_multiply_the_jobs(self):
         def with_failures(pages, request, plain=DeadLetterAdmin.get_queryset):
             return plain(pages, request).annotate(failures=Count("failed_attempts"))
@@ -129,6 +134,7 @@ class NumberTests(PageTestCase):
             [row] = self.client.get(QUEUES).context["rows"]
         self.assertEqual([one.text for one in row.at_present if one.label == "Dead"], ["1"])
 
+    @tag("lengthy")
     def test_batch_links_only_the_states_whose_jobs_are_all_stored(self):
         batch = Batch()
         first, _second = (add.using(batch=batch).enqueue(1, 2) for _ in range(2))
@@ -139,6 +145,7 @@ class NumberTests(PageTestCase):
         self.assertContains(page, ">2 done</li>")
         self.assertIn("1 dead", link_texts(page))
 
+    @tag("lengthy")
     def test_list_of_batches_can_cancel_one_whose_dependant_waits(self):
         awaited, alone = Batch(), Batch()
         for batch in (awaited, alone):
@@ -149,6 +156,7 @@ class NumberTests(PageTestCase):
         self.assertContains(page, f"{awaited.id}/do/cancel/")
         self.assertNotContains(page, f"{alone.id}/do/cancel/")
 
+    @tag("lengthy")
     def test_overview_does_not_date_an_outage_by_a_worker_that_vanished_earlier(self):
         vanished = timezone.now() - timedelta(hours=5)
         WorkerProcess.objects.create(identity="old", queues="*", heartbeat_at=vanished)

@@ -27,6 +27,7 @@ class PayloadEditingTests(TestCase):
     def post(self, values, **more):
         return self.client.post(page(self.job, "payload"), {**values, **more}, follow=True)
 
+    @tag("lengthy")
     def test_payload_is_edited_previewed_and_retried(self):
         values = self.form()
         self.assertNotIn("canary", values["payload"])
@@ -68,6 +69,7 @@ class PayloadEditingTests(TestCase):
         self.assertEqual(fresh(self.job).metadata_text, '{"tenant":7}')
         self.assertNotContains(self.post(self.form(), timeout=""), "own time limit is removed")
 
+    @tag("lengthy")
     def test_key_that_a_task_would_not_receive_is_refused(self):
         alter(self.job, task="shop.tasks.send", payload_text='{"args": [], "kwargs": {}}')
         shown = self.post(self.form(), payload='{"dry_run": true}', retry="yes")
@@ -84,6 +86,7 @@ class PayloadEditingTests(TestCase):
         self.assertContains(self.post(self.form(), timeout="9", retry="yes"), "Nothing was saved.")
         self.assertEqual(fresh(self.job).state, "dead")
 
+    @tag("lengthy")
     def test_a_new_secret_is_stored_and_not_shown(self):
         values = self.form()
         values["payload"] = '{"to": "ann", "password": "canary 2"}'
@@ -94,6 +97,7 @@ class PayloadEditingTests(TestCase):
         self.assertEqual(fresh(self.job).state, "dead")
         self.assertNotIn("canary", LogEntry.objects.get().change_message)
 
+    @tag("lengthy")
     def test_the_log_does_not_tell_whether_a_guess_was_right(self):
         kept = self.form()["payload"].replace("\n}", ',\n  "token": "canary", "cvv": "wrong"\n}')
         self.post(self.form(), payload=kept, save="yes")
@@ -101,15 +105,18 @@ class PayloadEditingTests(TestCase):
         note = LogEntry.objects.get().change_message
         self.assertEqual(note, "Payload edited. Changed: token, cvv.")
 
+    @tag("lengthy")
     def test_retyping_a_masked_secret_is_logged_as_a_change(self):
         self.post(self.form(), payload='{"to": "ann", "password": "canary"}', save="yes")
         note = LogEntry.objects.get().change_message
         self.assertEqual(note, "Payload edited. Changed: password.")
 
+    @tag("lengthy")
     def test_replaced_secret_stays_hidden_in_errors(self):
         self.post(self.form(), payload='{"password": "new"}', save="yes")
         self.assertNotContains(self.client.get(page(self.job)), "canary")
 
+    @tag("lengthy")
     def test_confirmation_shows_the_secrets_in_messages_only_with_the_unmask_permission(self):
         send(self.job, "login", {"token": "hunter2"})
         shown = self.post(self.form())
@@ -118,6 +125,7 @@ class PayloadEditingTests(TestCase):
         self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="root"))
         self.assertContains(self.post(self.form()), "hunter2")
 
+    @tag("lengthy")
     def test_edit_with_the_unmask_permission_logs_no_secrets(self):
         self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="root"))
         values = self.form()
@@ -169,6 +177,7 @@ class PayloadEditingTests(TestCase):
         self.assertEqual(answer.context["edit"].text, '{"to": 5}')
         self.assertTemplateUsed(answer, "admin/nobroker/payload_form.html")
 
+    @tag("lengthy")
     def test_invalid_json_payload_can_be_corrected(self):
         insert(queue="emails", payload="{'to': 1}")
         self.job = Job.objects.latest("id")
@@ -184,6 +193,7 @@ class PayloadEditingTests(TestCase):
                 answer = self.client.get(page(self.job, "payload"), follow=True)
                 self.assertContains(answer, 'class="warning"')
 
+    @tag("lengthy")
     def test_editing_and_retrying_require_their_permissions(self):
         values = self.form()
         self.client.force_login(staff("view_job", "retry_job", name="retries"))

@@ -42,6 +42,7 @@ class PriorityTests(Quiet, PageTestCase):
         queue.ack(running)
         self.assertEqual(queue.lease_one().payload, "urgent")
 
+    @tag("lengthy")
     @mock.patch.object(plans, "MOST_IDS", 1)
     @mock.patch.object(operate, "CHUNK", 2)
     @mock.patch.object(operations, "STEP", 0)

@@ -108,6 +108,7 @@ class QueuePageTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
+    @tag("lengthy")
     def test_table_shows_the_chart_values_in_the_users_time_zone(self):
         written = minute("mail", back=5, done=12, failed=3, dead=1, wait_seconds=30, run_seconds=3)
         with timezone.override("Asia/Kolkata"):
@@ -118,6 +119,7 @@ class QueuePageTests(TestCase):
         self.assertContains(page, f"<title>{at}: retried 2, dead 1</title>")
         self.assertEqual(page.content.count(b'<svg class="nobroker-chart"'), 8)
 
+    @tag("lengthy")
     def test_queue_page_takes_a_fixed_number_of_queries(self):
         Queue("mail").enqueue(1)
         minute("mail", done=1)

@@ -158,6 +158,7 @@ class AccessTests(RowCase):
         self.log_in_with("view_job")
         self.assert_offers_only()
 
+    @tag("lengthy")
     def test_subclass_that_denies_a_permission_has_no_button_for_it(self):
         with mock.patch.object(DeadLetterAdmin, "has_discard_permission", return_value=False):
             self.assert_offers_only("retry")
@@ -189,6 +190,7 @@ class AccessTests(RowCase):
         self.assertIn(waiting.pk, self.listed(page))
         self.assertEqual({pk for _, pk in row_buttons(page)}, {self.job.pk})
 
+    @tag("lengthy")
     def test_action_that_replaces_ours_has_no_button(self):
         def discard(pages, request, jobs):
             jobs.delete()

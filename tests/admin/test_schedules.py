@@ -75,6 +75,7 @@ class ListTests(TestCase):
         said = LogEntry.objects.order_by("pk").values_list("change_message", flat=True)
         self.assertEqual([*said], ["Paused.", "Resumed.", "Enqueued."])
 
+    @tag("lengthy")
     def test_each_action_requires_its_permission(self):
         self.client.force_login(staff("view_job", "add_schedule"))
         add()

@@ -311,6 +311,7 @@ class FailureTimeTests(SearchCase):
             Attempt.objects.create(job=job, fence=1, number=1, ended_at=end, error_class=error)
         return job.pk
 
+    @tag("lengthy")
     def test_jobs_in_any_state_are_found_by_a_failed_attempt(self):
         waiting = self.failed(0, 1, task="shop.pay")
         done = self.failed(59, state="done", finished_at=TWO + timedelta(days=1))

@@ -70,6 +70,7 @@ class CustomerTests(PageTestCase):
         call(error="No quota for shop='oslo-2'")
         self.assert_finds([call(error="No quota for shop='oslo'")], "shop=oslo")
 
+    @tag("lengthy")
     def test_confirmation_shows_jobs_from_both_ends_without_their_secrets(self):
         ids = [call(f"customer{number}x", token="hunter2hunter2") for number in range(30)]
         self.log_in_with("view_job", "cancel_job")
@@ -100,6 +101,7 @@ class CustomerTests(PageTestCase):
         own = ["invoices/2026/4242.pdf", "tenants/4242/2026/", "/v1/4242", "INV-2026-4242"]
         self.assert_finds([*map(call, own)], "4242")
 
+    @tag("lengthy")
     def test_host_is_found_without_its_port(self):
         own, _ = (call(error=f"No route to 10.0.0.{n}:6379 or db-{n}:5432") for n in (5, 55))
         self.assert_finds([own], "10.0.0.5", "db-5", "db-5 5432")
@@ -107,6 +109,7 @@ class CustomerTests(PageTestCase):
     def test_part_of_an_error_class_may_have_a_digit(self):
         self.assert_finds([call(error_class="boto3.S3UploadFailedError")], "s3", "S3Upload")
 
+    @tag("lengthy")
     def test_string_in_a_call_or_a_list_matches_only_as_a_whole(self):
         own = call("acme", ["ann@example.com"], error="No tenant=acme.")
         for slug in ("acme-corp", "acme_eu", "acmes", "my-acme"):
@@ -147,6 +150,7 @@ class CustomerTests(PageTestCase):
         job = call("2026-01-31T08:42:00", "9c42e1b0-1234-4bbb-8ccc-0d0e0f0a0b0c")
         self.assert_finds([job], "2026-01-31", "9c42e1b0", "9c42e1b0-1234-4bbb-8ccc-0d0e0f0a0b0c")
 
+    @tag("lengthy")
     def test_address_matches_only_as_a_whole(self):
         own = [call("Ann <Ann@example.com>"), call(error="Refused 'ann@example.com'.")]
         starts = ("jo", "jo.", "jo-", "jo_", "jo+", "o'", "jö")
@@ -155,6 +159,7 @@ class CustomerTests(PageTestCase):
         self.assert_finds(own, "ann@example.com", 'charge("ann@example.com")')
         self.assert_finds(own + others, "@example.com")
 
+    @tag("lengthy")
     def test_name_and_value_are_one_word(self):
         own = call({"n": 7}, status="paid", client_id=42)
         call({"n": 70, "m": 7}, status="unpaid", old_status="paid", client_id=420, my_client_id=42)
@@ -173,6 +178,7 @@ class CustomerTests(PageTestCase):
         call(12, user_name="Bob")
         self.assert_finds(own, "user 12", "charge User #12")
 
+    @tag("lengthy")
     def test_model_and_text_key_find_only_that_object(self):
         own, other = (call(key, "late", subject=f"auth.user:{key}") for key in ("ann", "joann"))
         self.assert_finds([own], "user ann")

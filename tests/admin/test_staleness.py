@@ -103,6 +103,7 @@ class StalenessTests(PageTestCase):
                 self.assertContains(page, "Set end")
                 self.assertNotContains(page, "Remove end")
 
+    @tag("lengthy")
     def test_action_after_the_login_has_expired_says_so(self):
         page = self.client.get(TASK)
         self.client.logout()

@@ -1,6 +1,6 @@
 """A process registers the ModelAdmin classes at its start, but imports a page only to show it."""
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 from django.urls import NoReverseMatch, reverse
 
 from tests.support.processes import environment, finish, spawn
@@ -36,6 +36,7 @@ EARLY = ("sql", "transitions")
 
 
 class StartTests(SimpleTestCase):
+    @tag("lengthy")
     def test_start_imports_no_page(self):
         loaded = finish(spawn("-c", PROGRAM, env=environment())).split()
         found = [name for name in (*EARLY, *LATE) if f"django_nobroker.{name}" in loaded]

@@ -29,6 +29,7 @@ class RelatedJobsTests(TestCase):
     def test_the_table_has_its_style_sheet(self):
         self.assertContains(self.client.get(self.address), "nobroker/subjects.css")
 
+    @tag("lengthy")
     def test_related_jobs_are_limited_and_take_constant_queries(self):
         Queue("a").enqueue({}, subject=self.order)
         self.client.get(self.address)
@@ -62,6 +63,7 @@ class RelatedJobsTests(TestCase):
         self.order.refresh_from_db()
         self.assertEqual(self.order.placed_at.year, 2030)
 
+    @tag("lengthy")
     def test_job_page_links_to_its_subject(self):
         job = Queue("a").enqueue({}, subject=self.order)
         self.assertContains(self.client.get(page(job)), f'href="{self.address}"')

@@ -70,6 +70,7 @@ class ControlTests(ControlCase):
         run_due()
         self.assertEqual(Job.objects.get().state, "ready")
 
+    @tag("lengthy")
     def test_only_a_throttled_task_shows_its_limit(self):
         self.assertNotRegex(self.client.get(PAGE).text, 'name="count"[^>]*value=')
         self.assertRegex(self.post("throttle", count=3).text, 'name="count"[^>]*value="3"')

@@ -40,6 +40,7 @@ class TaskPageTests(TestCase):
     def setUp(self):
         self.client.force_login(staff("view_job"))
 
+    @tag("lengthy")
     def test_task_pages_count_jobs_by_state(self):
         one_of_each(task=TASK)
         one_of_each(task="other.task")
@@ -78,6 +79,7 @@ class TaskPageTests(TestCase):
         found = re.findall('<strong class="nobroker-bad">(.*?)<', self.client.get(LIST).text)
         self.assertEqual(found, ["37%"])
 
+    @tag("lengthy")
     def test_sums_are_not_compared_with_a_partly_counted_period(self):
         count_attempts(TASK, done=[1] * 10, at=hours_ago(26))
         count_attempts(TASK, done=[4] * 100)
@@ -87,6 +89,7 @@ class TaskPageTests(TestCase):
         TaskTotal.objects.update(since=hours_ago(49))
         self.assertIn("Done 100 day before: 10 ", text(self.client.get(PAGE)))
 
+    @tag("lengthy")
     def test_page_says_since_when_it_has_figures(self):
         finished()
         self.assertContains(self.client.get(PAGE), "No attempts have been counted yet.")
@@ -97,6 +100,7 @@ class TaskPageTests(TestCase):
         # The chart has no empty interval from before that.
         self.assertEqual(page.context["charts"][0].series[0].values[0], 1)
 
+    @tag("lengthy")
     @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
     def test_capped_count_of_jobs_is_marked(self):
         for ago in range(5):

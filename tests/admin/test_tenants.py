@@ -2,7 +2,7 @@
 
 from django.contrib import admin
 from django.contrib.auth.models import User
-from django.test import RequestFactory, TestCase, override_settings
+from django.test import RequestFactory, TestCase, override_settings, tag
 from django.urls import reverse
 
 from django_nobroker import Queue, views
@@ -29,6 +29,7 @@ class TenantTests(TestCase):
         request.user = self.owner
         self.assertEqual(views.metrics(request).status_code, 401)
 
+    @tag("lengthy")
     def test_public_schema_and_tenant_with_its_own_table_have_access(self):
         for name, settings in (
             ("public", {}),

@@ -64,6 +64,7 @@ class SecretTests(Case):
                 kept = self.edit(job, {"password": PASSWORD, "more": 1, **rest}, save="")
                 self.assertContains(kept, "Payload edited.")
 
+    @tag("lengthy")
     def test_secret_in_a_checkpoint_requires_a_restart(self):
         job = Queue().enqueue({"password": PASSWORD})
         Step.objects.create(job=job, name="login", kind="message", value=json.dumps(PASSWORD))
@@ -73,6 +74,7 @@ class SecretTests(Case):
         self.submit(preview, "Save", checkpoints="delete")
         self.assertEqual((Job.objects.get().payload, Step.objects.count()), ({}, 0))
 
+    @tag("lengthy")
     def test_schedule_keeps_a_secret_that_another_argument_repeats(self):
         schedule("report", add, args=[1, 2], every=HOUR)
         payload = {"args": [{"password": PASSWORD}, PASSWORD]}
@@ -93,6 +95,7 @@ class SecretTests(Case):
         self.submit(self.submit(refused, "Preview changes", reveals="on"), "Save")
         self.assertEqual(Job.objects.get().payload, payload)
 
+    @tag("lengthy")
     def test_consent_covers_only_the_payload_and_needs_the_permission(self):
         payload = {"user": PASSWORD, "password": PASSWORD}
         named, plain = Queue().enqueue(payload, job_id=PASSWORD), Queue().enqueue(payload)
@@ -103,6 +106,7 @@ class SecretTests(Case):
         self.client.post(click.url, click.data)
         self.assertEqual([job.payload for job in Job.objects.all()], [payload, payload])
 
+    @tag("lengthy")
     def test_editor_is_not_offered_to_someone_whom_it_refuses(self):
         plain = Queue().enqueue({"password": PASSWORD})
         repeating = Queue().enqueue({"password": PASSWORD}, job_id=PASSWORD)
@@ -228,6 +232,7 @@ class TruthTests(Case):
         self.assertContains(answer, "5 jobs were discarded. A worker will cancel 4 dependent jobs.")
         self.assertEqual(len(self.client.get(f"{JOBS}log/").context["rows"]), 1)
 
+    @tag("lengthy")
     def test_confirmation_names_what_will_start(self):
         letter = self.dead()
         mail = Queue("mail").enqueue(None, after=letter)
@@ -258,6 +263,7 @@ class TruthTests(Case):
         shown = [(entry.what.partition(".")[0], entry.worker) for entry in entries]
         self.assertEqual(shown, [("Run now", "root"), ("Retry", "root"), ("Cancel", "root")])
 
+    @tag("lengthy")
     def test_timeline_of_a_stopping_job_is_in_order(self):
         job = stop_one()
         alter(job, leased_at=Ahead(-60), finished_at=Ahead(-30))
@@ -265,6 +271,7 @@ class TruthTests(Case):
         shown = [entry.what.partition(".")[0] for entry in page.context["timeline"].recent]
         self.assertEqual(shown, ["Attempt 1 was told to stop", "Stop", "Cancelled", "Started"])
 
+    @tag("lengthy")
     @override_settings(TIME_ZONE="Asia/Tokyo")
     def test_logged_time_is_shown_in_the_readers_zone(self):
         job = Queue().enqueue(None)
@@ -275,6 +282,7 @@ class TruthTests(Case):
             self.assertContains(page, "due Jan. 1, 2040, 09:00:00 JST.")
             self.assertNotContains(page, " UTC")
 
+    @tag("lengthy")
     def test_retry_of_a_cancelled_job_says_that_its_deadline_goes(self):
         timed, plain = Queue().enqueue(None, expires=HOUR), Queue().enqueue(None)
         Job.objects.all().cancel()

@@ -37,6 +37,7 @@ class UndoTests(Quiet, PageTestCase):
         data = {"action": "retry", "index": 0, "select_across": 1, "_selected_action": 1}
         return self.client.post(JOBS, data)
 
+    @tag("lengthy")
     def test_list_puts_scheduled_jobs_back_and_says_so(self):
         self.cancelled()
         self.cancelled(limit=Limit(9, key="a"))

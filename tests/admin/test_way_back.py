@@ -75,6 +75,7 @@ class WayBackTests(TestCase):
         [job] = dead()
         self.assertEqual(self.back(self.client.get(page(job))), JOBS)
 
+    @tag("lengthy")
     def test_forged_filters_cannot_redirect_elsewhere(self):
         [job] = dead()
         for text in ("//example.org", "\r\nLocation: x", EVIL, "q=1#@example.org"):

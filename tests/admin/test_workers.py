@@ -1,6 +1,6 @@
 """The list of workers: who is up, who is gone, and what that means for their jobs."""
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Queue
@@ -48,6 +48,7 @@ class WorkerTests(TestCase):
         self.hold(7)
         self.assertIn("4 of 4, 7 claimed", text(self.listed()))
 
+    @tag("lengthy")
     def test_offline_worker_is_listed_with_its_leases(self):
         self.add(heartbeat_at=Ahead(-60))
         self.assertIn("Offline. No heartbeat for 1 min", text(self.listed()))

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.db import OperationalError
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Limit, transitions
 from tests.support.rows import expire
@@ -135,6 +135,7 @@ class ManageTests(APIMixin, TestCase):
     def ids(self, query):
         return [job["id"] for job in self.get(f"jobs?{query}")["jobs"]]
 
+    @tag("lengthy")
     def test_list_and_stats_show_every_state(self):
         ids = {"dead": self.dead_letter(), "done": self.enqueue()}
         self.settle("ack", self.claim())
@@ -153,6 +154,7 @@ class ManageTests(APIMixin, TestCase):
         expire(Job(pk=ids["running"]))
         self.assertEqual(self.get("stats")["queues"], [row | {"expired": 1, "running": 0}])
 
+    @tag("lengthy")
     def test_page_size_has_a_default_and_a_maximum(self):
         self.queue.enqueue_many(range(1001))
         self.assertEqual([len(self.ids("")), len(self.ids("limit=5000"))], [100, 1000])

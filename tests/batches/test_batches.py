@@ -130,6 +130,7 @@ class ProgressTests(WorkflowMixin, TestCase):
 
 
 class CancelTests(WorkflowMixin, TestCase):
+    @tag("lengthy")
     def test_cancels_members_and_dependants_but_no_cleanup(self):
         batch = self.workflow("abc", limit=Limit(1))
         followers = [
@@ -221,6 +222,7 @@ class RetryTests(WorkflowMixin, TestCase):
         rows(self.report).cancel()
         self.assertEqual(batch.retry(), 1)
 
+    @tag("lengthy")
     def test_cancelled_batch_resumes_only_on_request(self):
         batch = self.workflow()
         self.queue.enqueue("cleanup", after_ended=batch)
@@ -250,6 +252,7 @@ class SkipTests(WorkflowMixin, TestCase):
         self.assertEqual(batch.progress(), BatchProgress(total=2, done=1, cancelled=1))
         self.assertEqual((rows(dead).skip(), batch.retry(cancelled=True)), (0, 0))
 
+    @tag("lengthy")
     def test_dependants_continue_without_a_discarded_member(self):
         for has_round in (False, True):
             with self.subTest(has_round=has_round):

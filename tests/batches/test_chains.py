@@ -32,6 +32,7 @@ class ChainTests(ChainMixin, TestCase):
         self.assertEqual(batch.retry(cancelled=True), 3)
         self.assert_states(links, "blocked", "blocked", "cancelled", "cancelled")
 
+    @tag("lengthy")
     def test_job_that_waits_for_the_end_of_one_that_stays_cancelled_stays_too(self):
         batch, _ = self.chain(0)
         discarded = self.queue.enqueue("discarded", delay=60)

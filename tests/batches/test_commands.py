@@ -4,7 +4,7 @@ import json
 from io import StringIO
 
 from django.core.management import CommandError, call_command
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Batch
 from django_nobroker.models import BatchRecord
@@ -42,6 +42,7 @@ class CommandTests(WorkflowMixin, TestCase):
         with self.assertRaisesMessage(CommandError, "exactly one"):
             self.run_verb("cancel", "--batch", start, "--yes")
 
+    @tag("lengthy")
     def test_cancel_reaches_dependants_unless_it_is_filtered_further(self):
         batch = self.workflow()
         self.queue.enqueue("cleanup", after_ended=batch)
@@ -53,6 +54,7 @@ class CommandTests(WorkflowMixin, TestCase):
         self.assertEqual(self.run_verb("retry", self.report.id, "--yes"), "0 jobs retried.")
         self.assertIn("Retry or skip", self.errors.getvalue())
 
+    @tag("lengthy")
     def test_retry_skip_and_run_again(self):
         batch = self.workflow()
         self.bury_second()
@@ -63,6 +65,7 @@ class CommandTests(WorkflowMixin, TestCase):
         self.run_verb("retry", "--again", self.report.id, "--yes")
         self.finish("report")
 
+    @tag("lengthy")
     def test_unknown_batch_is_an_error(self):
         for verb in ("list", "cancel", "retry", "skip"):
             for pk, code in (("0" * 32, 1), ("Import", 2)):

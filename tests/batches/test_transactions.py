@@ -112,7 +112,7 @@ class LoaddataTests(WorkflowMixin, TransactionTestCase):
             call_command("loaddata", path, verbosity=0)
         return highest
 
-    @tag("dialect")
+    @tag("lengthy", "dialect")
     @not_on_citus("loaddata cannot reset the sequences of a distributed schema")
     def test_new_jobs_get_no_id_that_a_loaded_row_refers_to(self):
         member = {"kind": "member", "state": "done"}

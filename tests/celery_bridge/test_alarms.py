@@ -170,6 +170,7 @@ class CarriedFailureTests(BridgeMixin, Quiet, TestCase):
         job = self.retry(UnprintableError())
         self.assertIn("str() failed", Attempt.objects.get(job=job).message)
 
+    @tag("lengthy")
     def test_error_with_text_that_no_database_stores(self):
         job = self.retry(OSError("\x00\ud800" * 50_000))
         self.assertIn("characters cut", Attempt.objects.get(job=job).message)
@@ -200,6 +201,7 @@ class CarriedFailureTests(BridgeMixin, Quiet, TestCase):
                 self.assertEqual(failing(), [])
                 self.assertEqual(Attempt.objects.get(job=self.run_retry()).number, 1)
 
+    @tag("lengthy")
     def test_arguments_that_the_caller_has_hidden_are_masked(self):
         attempt = Attempt.objects.get(job=self.retry(OSError(f"No {ADDRESS}"), kwargsrepr="{…}"))
         self.assertIn("OSError: No", attempt.message)

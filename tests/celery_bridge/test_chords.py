@@ -42,6 +42,7 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls, ["a", "a", "b"])
 
+    @tag("lengthy")
     def test_nested_and_ignored_results(self):
         echo = self.task("echo")
         inner = group(echo.s(2), echo.s(3).set(ignore_result=True)) | echo.s()
@@ -49,12 +50,14 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(result.result, [1, [2, 3]])
 
+    @tag("lengthy")
     def test_results_of_a_group_beside_a_task_stay_nested(self):
         echo = self.task("echo")
         result = chord([echo.s(1), echo.s(2) | group(echo.s(), echo.s())])(echo.s())
         run_due()
         self.assertEqual(result.result, [1, [2, 2]])
 
+    @tag("lengthy")
     def test_chord_that_is_applied_again_waits_for_its_new_parts(self):
         echo = self.task("echo")
         signature = chord([echo.s(name).set(queue=name) for name in "ab"], echo.s())
@@ -80,6 +83,7 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls[-1], [1, None])
 
+    @tag("lengthy")
     def test_chord_outlasts_the_stored_results(self):
         echo = self.task("echo")
         chord([echo.s(Decimal(1)).set(queue="a"), echo.s(2)])(echo.s())
@@ -99,6 +103,7 @@ class ChordTests(BridgeMixin, TestCase):
         run_due()
         self.assertEqual(calls.count([1, 2]), 1)
 
+    @tag("lengthy")
     def test_callback_keeps_its_options(self):
         echo = self.task("echo")
         callback = echo.s().set(queue="urgent", priority=9, countdown=3600, time_limit=5)
@@ -110,6 +115,7 @@ class ChordTests(BridgeMixin, TestCase):
         self.assertEqual((job.queue, job.priority), ("urgent", 9))
         self.assertEqual(job.system_metadata["time_limits"], [5, 0])
 
+    @tag("lengthy")
     def test_generated_and_added_parts(self):
         echo = self.task("echo")
 

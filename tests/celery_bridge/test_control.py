@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from django.db import connections
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job
@@ -71,6 +71,7 @@ class InspectTests(BridgeMixin, TestCase):
         self.assertEqual([one["request"]["id"] for one in scheduled["celery@one"]], [later.id])
         self.assertEqual(scheduled["celery@two"], [])
 
+    @tag("lengthy")
     def test_revoke_with_a_destination_is_honored_or_refused(self):
         add_worker("a")
         add_worker("b", host="two")

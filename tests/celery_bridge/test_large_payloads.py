@@ -37,6 +37,7 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
 
         self.enterContext(mock.patch.object(Redactor, "learn", record_reader))
 
+    @tag("lengthy")
     def test_arguments_that_a_celery_retry_keeps_are_not_searched(self):
         @self.app.task(name="index", autoretry_for=(OSError,), shared=False)
         def index(text):
@@ -49,6 +50,7 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
         messages = Attempt.objects.values_list("message", flat=True)
         self.assertCountEqual(messages, ["OSError: 503"] * 2)
 
+    @tag("lengthy")
     def test_arguments_that_a_celery_retry_drops_are_searched_by_the_completer(self):
         # On the job's thread, a forced shutdown during the search would discard the retry.
         @self.app.task(name="index", bind=True, shared=False)
@@ -70,6 +72,7 @@ class ThreadTests(BridgeMixin, Quiet, TransactionTestCase):
                     work(lambda job, error=error: raise_error(error))
                 self.assertEqual(self.readers, {"nobroker-completer"})
 
+    @tag("lengthy")
     def test_death_of_a_celery_task_is_saved_before_the_payload_is_searched_again(self):
         # Celery's own log is masked before after_return() is called.
         def after_return(*args):

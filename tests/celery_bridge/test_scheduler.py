@@ -139,6 +139,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.take_over(Saving)
         self.assertEqual(Job.objects.count(), 1)
 
+    @tag("lengthy")
     def test_scheduler_that_raises_loses_the_lease_and_fails_the_health_check(self):
         beat = self.take_over(Saving)
         self.assertEqual(problems(), [])
@@ -215,6 +216,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
             self.assertEqual((Job.objects.count(), problems()), (count, []))
             self.assertEqual(Saving.saved, {"bill": Hourly.time})
 
+    @tag("lengthy")
     def test_entry_that_cannot_be_sent_fails_the_health_check_until_it_is_sent(self):
         options = {"queue": "a b"}
         entry = {"task": "echo", "schedule": Hourly(), "args": [2], "options": options}
@@ -258,6 +260,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.assertIn("cannot publish 'report'", problems()[0])
         self.assertEqual(Job.objects.count(), 1)
 
+    @tag("lengthy")
     def test_periodic_job_that_cannot_publish_fails_the_health_check(self):
         self.configure(beat_schedule={"bill": {"task": "echo", "schedule": 10**8, "args": [id]}})
         run_due()
@@ -313,12 +316,14 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
             hung.join(30)
         self.assertEqual(Locking.holders, [])
 
+    @tag("lengthy")
     def test_burst_worker_publishes_what_is_due_and_releases_the_lease(self):
         self.take_over().close()
         Hourly.time += HOUR
         scheduler.BeatThread(self.app).run_once()
         self.assertEqual((Job.objects.count(), beat_records.is_running()), (1, False))
 
+    @tag("lengthy")
     def test_health_check_fails_if_no_scheduler_runs(self):
         self.app.conf.beat_scheduler = Saving
         self.assertIn("No worker runs", problems()[0])
@@ -360,6 +365,7 @@ class SchedulerTests(BridgeMixin, TransactionTestCase):
         self.start_celery_beat(celery_beat.Scheduler)
         self.assertFalse(beat_records.is_running())
 
+    @tag("lengthy")
     def test_periodic_jobs_give_way_to_celery_beat_with_another_scheduler(self):
         self.configure(beat_schedule={"bill": {"task": "echo", "schedule": 10**8, "args": [1]}})
         self.start_celery_beat(Saving)

@@ -31,6 +31,7 @@ class CheckTests(BridgeMixin, SimpleTestCase):
         self.assertEqual(message.id, f"nobroker.{code}")
         self.assertIn(text, message.msg)
 
+    @tag("lengthy")
     def test_supported_settings_pass_the_checks(self):
         self.configure(task_acks_late=True, task_time_limit=5, worker_pool="threads")
         self.app.conf.broker_use_ssl = None
@@ -69,6 +70,7 @@ class CheckTests(BridgeMixin, SimpleTestCase):
         with self.settings(CELERY_TASK_ACKS_LATE=False):
             self.assertReported("W081", "task_acks_late")
 
+    @tag("lengthy")
     def test_invalid_app_is_reported(self):
         for path in (None, 5, "os.path", "missing.app"):
             with self.subTest(path), self.settings(NOBROKER={"CELERY_APP": path}):
@@ -92,6 +94,7 @@ class CheckTests(BridgeMixin, SimpleTestCase):
         self.app.task(name="sync", base=base, shared=False)(project.record)
         self.assertReported("W086", "sync")
 
+    @tag("lengthy")
     def test_invalid_entries_are_reported(self):
         for entry in (
             {"task": "gone", "schedule": 5},

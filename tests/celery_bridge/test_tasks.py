@@ -97,6 +97,7 @@ class PublishTests(BridgeMixin, JobAssertions, TestCase):
         run_due()
         self.assertEqual((calls, states().count("ready")), (["limited"], 2))
 
+    @tag("lengthy")
     def test_rate_limit_applies_after_a_pause(self):
         transitions.pause_task("default", self.task("limited"))
         with mock.patch.object(self.task("limited"), "rate_limit", None):

@@ -10,7 +10,7 @@ from unittest import mock
 
 from django.core.management import call_command, load_command_class
 from django.core.management.base import BaseCommand
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import Batch, Limit, Queue, schedule
 from django_nobroker.management import base, commands, database, working
@@ -63,6 +63,7 @@ def lines():
 
 
 class CommandLineTests(SimpleTestCase):
+    @tag("lengthy")
     def test_every_command_line_parses(self):
         found = 0
         for one, line in lines():

@@ -8,7 +8,7 @@ from io import StringIO
 from types import ModuleType
 from unittest import mock
 
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.utils import timezone
 
 from django_nobroker import Job, Queue, transitions
@@ -80,6 +80,7 @@ class IncidentGuideTests(Quiet, TestCase):
     def leased(self):
         return [job.task.removeprefix("shop.tasks.") for job in self.queue.lease(10)]
 
+    @tag("lengthy")
     def test_task_is_stopped_and_resumed_gradually(self):
         self.charge.enqueue_many([((), {})] * 5)
         self.newsletter.enqueue()
@@ -91,6 +92,7 @@ class IncidentGuideTests(Quiet, TestCase):
         nobroker(*inline_command("Resume it gradually"))
         self.assertEqual(self.leased(), ["charge"] * 3)
 
+    @tag("lengthy")
     def test_jobs_that_expired_during_a_pause_are_retried(self):
         expired, earlier = self.charge.using(expires=60).enqueue_many([((), {})] * 2)
         self.queue.cancel(id=self.charge.enqueue().id)
@@ -104,6 +106,7 @@ class IncidentGuideTests(Quiet, TestCase):
         nobroker(*retry, stderr=StringIO())
         self.assertEqual(str(Job.objects.get(state="ready").pk), expired.id)
 
+    @tag("lengthy")
     def test_cancellation_in_the_admin_is_undone_without_the_running_job(self):
         self.charge.enqueue_many([((), {})] * 3)
         running = self.queue.lease_one()
@@ -118,6 +121,7 @@ class IncidentGuideTests(Quiet, TestCase):
         nobroker(*inline_command("Get urgent jobs past a flood"))
         self.assertEqual(self.leased(), ["charge", "newsletter"])
 
+    @tag("lengthy")
     def test_only_one_customers_jobs_are_cancelled_and_restored(self):
         later = self.charge.using(run_after=timezone.now() + timedelta(days=30))
         for customer in (42, 420):
@@ -132,6 +136,7 @@ class IncidentGuideTests(Quiet, TestCase):
         follow_reference("enqueue")
         self.assertEqual(run_due().succeeded, 1)
 
+    @tag("lengthy")
     def test_nothing_runs_in_a_paused_queue(self):
         self.charge.enqueue()
         runs = []
@@ -140,6 +145,7 @@ class IncidentGuideTests(Quiet, TestCase):
             runs.append(run_due().succeeded)
         self.assertEqual(runs, [0, 1])
 
+    @tag("lengthy")
     def test_retries_of_dead_jobs_stay_spread(self):
         self.charge.enqueue_many([((), {})] * 10)
         Job.objects.update(max_attempts=1)

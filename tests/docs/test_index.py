@@ -4,7 +4,7 @@ import re
 import runpy
 from pkgutil import resolve_name
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 
 import django_nobroker
 from django_nobroker import Queue, exceptions, testing
@@ -28,6 +28,7 @@ def indexed():
 
 
 class IndexTests(SimpleTestCase):
+    @tag("lengthy")
     def test_every_public_name_is_indexed(self):
         names = {
             *django_nobroker.__all__,
@@ -37,6 +38,7 @@ class IndexTests(SimpleTestCase):
         }
         self.assertEqual({f"django_nobroker.{name}" for name in names} - {*indexed()}, set())
 
+    @tag("lengthy")
     def test_every_indexed_name_exists(self):
         # These are set on instances.
         others = {f"django_nobroker.{name}" for name in ("Batch.id", "Queue.alias")}

@@ -1,11 +1,12 @@
 """Links lead somewhere: files exist, and so do the headings that fragments name."""
 
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, tag
 
 from .pages import DOCS, ROOT, TUTORIAL, Page, listed, page, pages
 
 
 class LinkTests(SimpleTestCase):
+    @tag("lengthy")
     def test_links_within_the_repository_resolve(self):
         guides = (
             "CONTRIBUTING.md",

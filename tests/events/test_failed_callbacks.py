@@ -46,6 +46,7 @@ class FailedCallbackTests(TransactionTestCase):
         [line] = log.output
         self.assertIn("failed after the commit of rows 4 to 6 of 'users'", line)
 
+    @tag("lengthy")
     def test_admins_hear_once_of_a_step_and_see_no_secret(self):
         for attempts in (1, 2):
             mail.outbox.clear()

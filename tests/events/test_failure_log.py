@@ -37,6 +37,7 @@ class FailureLogTests(TestCase):
             run_due(handler=handler, **options)
         return logs
 
+    @tag("lengthy")
     def test_every_attempt_has_the_message_and_the_first_and_last_the_traceback(self):
         logs = self.logs_of(KeyError("price"), skip_delays=True)
         self.assertEqual([one.levelname for one in logs.records], ["WARNING", "WARNING", "ERROR"])
@@ -56,12 +57,14 @@ class FailureLogTests(TestCase):
                 [record] = self.logs_of(OSError(message)).records
                 self.assertIn(f"ended with {shown}. Retrying", record.getMessage())
 
+    @tag("lengthy")
     def test_line_names_the_error_behind_the_error(self):
         for error, shown in [(Retry("busy", delay=9), "Retry: busy –"), (KeyError(), "KeyError:")]:
             error.__cause__ = OSError("401 Unauthorized")
             [record] = self.logs_of(error).records
             self.assertIn(f"{shown} OSError: 401 Unauthorized. Retrying", record.getMessage())
 
+    @tag("lengthy")
     def test_early_death_names_the_option_that_caused_it(self):
         for error, end in [
             (KeyError(), "is not in retry_on."),
@@ -94,6 +97,7 @@ class FailureLogTests(TestCase):
             *_, (frame, _) = walk_tb(error.__traceback__)
         self.assertEqual(frame.f_locals["job"].payload, {"token": SECRET})
 
+    @tag("lengthy")
     def test_unreadable_secrets_leave_only_the_class_and_places(self):
         with mock.patch("django_nobroker.output.texts.Redactor", side_effect=MemoryError):
             logs = self.logs_of(OSError(SECRET), skip_delays=True)
@@ -102,6 +106,7 @@ class FailureLogTests(TestCase):
             self.assertNotIn(SECRET, text)
             self.assertFalse(record.exc_info and variables(record.exc_info[2]))
 
+    @tag("lengthy")
     def test_large_payload_is_searched_only_when_its_job_dies(self):
         payload = {"token": SECRET, "rows": "x" * 500_000}
         with mock.patch("django_nobroker.output.texts.Redactor", wraps=Redactor) as searches:
@@ -110,6 +115,7 @@ class FailureLogTests(TestCase):
         self.assertEqual(["refused" in text for text in logs.output], [False, False, True])
         self.assertIn("in handler", logs.output[0])
 
+    @tag("lengthy")
     def test_payload_over_32_kb_is_searched_at_the_first_and_last_failure(self):
         payload = {"token": SECRET, "rows": "x" * 40_000}
         logs = self.logs_of(OSError(f"refused {SECRET}"), payload, skip_delays=True)
@@ -181,6 +187,7 @@ class FailureLogTests(TestCase):
                 shown = self.logs_of(Unavailable(SECRET), payload).records[0].exc_info[1]
                 self.assertEqual((shown.status_code, shown.code, shown.body), (503, "error", None))
 
+    @tag("lengthy")
     def test_html_mail_quotes_unencodable_text_only_if_the_job_has_no_secrets(self):
         text = "Gemüse42!"
         for key, hint in (("name", text), ("password", "")):

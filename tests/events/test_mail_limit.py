@@ -53,6 +53,7 @@ class MailLimitTests(TransactionTestCase):
         work(handler)
         return ["no more such errors" in message.subject for message in mail.outbox]
 
+    @tag("lengthy")
     def test_fifth_mail_says_so_and_another_class_of_error_is_still_mailed(self):
         self.assertEqual(self.mails_after(["down"] * 8), FIVE)
         self.assertEqual(self.mails_after(["down", "bug"]), [False])
@@ -82,9 +83,11 @@ class MailLimitTests(TransactionTestCase):
         Job.objects.update(max_attempts=1)
         self.assertEqual(self.mails_after([], None), FIVE)
 
+    @tag("lengthy")
     def test_failed_callbacks_count_too(self):
         self.assertEqual(self.mails_after(["down"] * 7, fail_after_commit), FIVE)
 
+    @tag("lengthy")
     def test_each_mail_handler_of_the_project_sends_five(self):
         with mock.patch.object(logger, "handlers", [mail_handler(), mail_handler()]):
             self.assertCountEqual(self.mails_after(["down"] * 7), FIVE * 2)
@@ -95,6 +98,7 @@ class MailLimitTests(TransactionTestCase):
         with mock.patch.object(logger, "handlers", [handler]):
             self.assertEqual(self.mails_after(["declined"] * 5 + ["down"]), [False])
 
+    @tag("lengthy")
     def test_signals_and_errors_that_a_receiver_logs_are_not_limited(self):
         def receiver(**kwargs):
             logging.getLogger("django.pager").error("A job has died.")

@@ -21,6 +21,7 @@ def fail(job):
 
 
 class WorkerMixin(Quiet):
+    @tag("lengthy")
     @override_settings(NOBROKER=LATE_RETRIES)
     def test_each_outcome_sends_its_signal(self):
         Queue().enqueue_many(["good", "later", "bad", "worst"])

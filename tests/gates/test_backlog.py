@@ -99,12 +99,14 @@ class BacklogTests(GatesMixin, TestCase):
         self.enqueue(BACKLOG)
         self.assert_admitted_in_two_rounds(child)
 
+    @tag("lengthy")
     def test_queues_whose_timers_are_not_due_get_no_share(self):
         for number in range(2 * SIZE):
             self.enqueue(1, "limit", queue=f"a{number}", delay=HOUR)
         admit()
         self.check_job_amid_backlog("unique", "unique", queue="urgent")
 
+    @tag("lengthy")
     def test_more_queues_take_no_more_statements(self):
         def statements(queues):
             with transaction.atomic():

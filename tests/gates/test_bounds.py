@@ -31,6 +31,7 @@ class BoundTests(GatesMixin, TestCase):
             self.assertEqual(due.update(state="leased", lease_expires_at=Ahead(HOUR)), admitted)
             elapse(1)
 
+    @tag("lengthy")
     def test_pause_takes_back_many_admitted_jobs_page_by_page(self):
         self.queue.enqueue_many(range(20), rate=Rate(100, HOUR, key="mail"))
         with mock.patch.object(admission, "ROUND_SIZE", 100):

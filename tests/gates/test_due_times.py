@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 from django.db.models import F
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Limit
 from django_nobroker.transitions import due_times
@@ -31,6 +31,7 @@ def save(jobs, time):
 
 
 class DueTimeTests(GatesMixin, TestCase):
+    @tag("lengthy")
     def test_job_behind_a_dead_parent_runs_only_after_that_parent(self):
         for write in (update, bulk_update, save):
             with self.subTest(write.__name__):

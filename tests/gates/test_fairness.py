@@ -202,6 +202,7 @@ class ListTests(DrainMixin, TestCase):
                 self.queue.enqueue("job", limit=limits)
         self.assertEqual(len(self.drain(12)), 12)
 
+    @tag("lengthy")
     def test_job_with_two_busy_keys_is_not_starved(self):
         a, b = Limit(1, key="a"), Limit(1, key="b")
         self.queue.enqueue("a", limit=a)
@@ -524,6 +525,7 @@ class RateTests(GatesMixin, TestCase):
                 remove(rows(first))
                 self.finish("b")
 
+    @tag("lengthy")
     def test_newest_job_corrects_the_rate_of_a_backlog(self):
         self.queue.enqueue_many("abc", rate=Rate(1, per=HOUR))
         self.finish("a")

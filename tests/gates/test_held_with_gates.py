@@ -153,6 +153,7 @@ class HeldWithGatesTests(Quiet, GatesMixin, TestCase):
             self.assertEqual(self.queue.lease(1), [])
         self.assert_wave([100])
 
+    @tag("lengthy")
     def test_first_throttled_start_does_not_depend_on_the_backlog(self):
         def statements(count):
             clear()

@@ -112,6 +112,7 @@ class NameTests(SimpleTestCase):
         digests = [hashlib.sha256(name.encode()).hexdigest()[:4] for name in names]
         self.assertEqual(" ".join(digests), "de68 6f66 e33a 5d8f 23bb 69b7 a187 09be")
 
+    @tag("lengthy")
     def test_values_that_may_be_secret_keep_their_names(self):
         names = json.dumps([places(name) for name in NAMES.split()])
         self.assertEqual(hashlib.sha256(names.encode()).hexdigest()[:16], "f6fee8cfed2f2400")

@@ -6,7 +6,7 @@ from django.apps import apps
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.db.models.signals import post_migrate
-from django.test import TestCase
+from django.test import TestCase, tag
 from django.urls import reverse
 
 from django_nobroker import Job, Limit, Queue, Snooze, transitions
@@ -39,6 +39,7 @@ class SecretTests(TestCase):
     def test_stored_key_is_that_of_earlier_releases(self):
         self.assertEqual(Ticket.objects.get(job=self.job.id).gate, self.gate)
 
+    @tag("lengthy")
     def test_commands_mask_the_key_and_accept_it_masked(self):
         self.assert_hidden(nobroker("keys"))
         [key] = [row["key"] for row in as_json("keys") if row["waiters"]]
@@ -47,6 +48,7 @@ class SecretTests(TestCase):
         self.assertEqual(KeyControl.objects.exclude(paused_until=None).get().gate, self.gate)
         self.assert_hidden(nobroker("show", str(self.job.id)))
 
+    @tag("lengthy")
     def test_pages_and_their_links_mask_the_key(self):
         user = User.objects.create_user("ann", is_staff=True)
         user.user_permissions.set(Permission.objects.filter(codename__in=["view_job", "pause_key"]))

@@ -166,6 +166,7 @@ class LimitTests(GatesMixin, TestCase):
         self.queue.enqueue_many([1, 2, 3], limit=Limit(3))
         self.lease(1, 2)
 
+    @tag("lengthy")
     @mock.patch("django_nobroker.transitions.gates.admission.ROUND_SIZE", 4)
     def test_slots_and_keys_beyond_one_round_are_admitted(self):
         self.queue.enqueue_many([*range(6)] * 10, limit=Limit(8, key="{payload}"))

@@ -123,6 +123,7 @@ class BusyQueueTests(SimulationMixin, TestCase):
         self.add_worker("small")
         self.starts("small", 3, ticks=5)
 
+    @tag("lengthy")
     def test_busy_worker_gets_the_slot_of_queues_without_a_worker(self):
         for number in range(20):
             enqueue(f"unserved-{number}", ["one"])

@@ -67,6 +67,7 @@ class LedgerTests(HistoryTestCase):
         ]
         self.assertIsNone(replay(self.clock, calls).breach)
 
+    @tag("lengthy")
     def test_cancelled_batch_leaves_job_that_a_deleted_dependant_has_released(self):
         calls = [
             Call("enqueue", {"name": "job1", "batch": True, "delay": 100}),
@@ -88,6 +89,7 @@ class FailureTests(HistoryTestCase):
         Call("lease", {"count": 3}),
     ]
 
+    @tag("lengthy")
     def test_bug_is_reported_with_its_seed_and_a_shrunk_history(self):
         self.assertIsNone(replay(self.clock, self.calls).breach)
         with mock.patch.object(Queue, "pause"):

@@ -174,6 +174,7 @@ class MaskingTests(DisplayCase):
         self.assert_masked(first)
         self.assert_masked(second)
 
+    @tag("lengthy")
     def test_secret_of_a_result_stays_masked_when_the_job_is_run_again(self):
         job = ran(lambda job: logger.info("Using %s", SECRET))
         alter(job, result=f'{{"token": "{SECRET}"}}')

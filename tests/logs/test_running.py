@@ -25,6 +25,7 @@ class RunningTests(LimitCase):
         super().setUp()
         store_logs(self)
 
+    @tag("lengthy")
     def test_lines_are_saved_while_the_job_runs(self):
         def handler(job):
             logger.info("first")

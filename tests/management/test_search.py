@@ -55,6 +55,7 @@ class SearchTests(VerbCase):
         Queue().enqueue({}, subject="order:7")
         self.assertEqual(warnings_of("dlq", "--subject", "order:7"), "")
 
+    @tag("lengthy")
     @mock.patch.object(word_search, "STEP", 2)
     def test_search_reads_on_until_the_limit_is_exceeded(self):
         jobs = Queue().enqueue_many(["pear"] * 6 + ["plum"] * 2)
@@ -64,6 +65,7 @@ class SearchTests(VerbCase):
         self.assertEqual(read.call_count, 3)
         self.assertIn("There are more jobs", warnings_of(*args))
 
+    @tag("lengthy")
     def test_bad_input_is_explained(self):
         self.assertIn("is not a time", self.refused("list", "--since", "soon"))
         self.assertIn("is empty", self.refused("list", "--search", " "))

@@ -43,6 +43,7 @@ class TaskControlTests(VerbCase):
             self.assertIn(f"{TASK}: The task was paused", warnings("list"))
             run_due()
 
+    @tag("lengthy")
     def test_mistakes_change_nothing(self):
         for *args, message in (
             ("pause", "Give either"),

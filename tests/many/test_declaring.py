@@ -10,7 +10,7 @@ from uuid import UUID
 
 from django.core.checks import run_checks
 from django.core.management import CommandError, call_command
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.utils import timezone
 
 from django_nobroker import Job, Limit, QueueError, Rate, Reject, Unique, many, task
@@ -69,6 +69,7 @@ class RefusalTests(TestCase):
         found = [one.msg for one in run_checks() if one.id == "nobroker.W091"]
         self.assertTrue([text for text in found if "tests.many.tasks.plain " in text])
 
+    @tag("lengthy")
     def test_check_names_a_gate_that_admits_one_job_at_a_time(self):
         cases = [
             ({"limit": Limit(1)}, True),
@@ -177,6 +178,7 @@ class WaitTests(ManyCase, TestCase):
         run_due(raise_errors=True)
         self.assertEqual(calls, [[1]])
 
+    @tag("lengthy")
     def test_run_due_skips_it_but_no_other_delay(self):
         self.put(tasks.waits, [1, 2, 2])
         self.put(tasks.waits.using(unique=Unique(debounce=3600)), [3])

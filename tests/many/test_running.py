@@ -32,12 +32,14 @@ class RunningTests(ManyCase, TransactionTestCase):
     def jobs(self, *jobs):
         return Job.objects.filter(pk__in=[job.pk for job in jobs])
 
+    @tag("lengthy")
     def test_each_item_runs_once_on_several_slots(self):
         self.put(tasks.plain, range(95))
         stats = work(concurrency=4)
         self.assertCountEqual([item for call in calls for item in call], range(95))
         self.assertEqual((stats.succeeded, max(self.sizes)), (95, 10))
 
+    @tag("lengthy")
     def test_burst_waits_for_the_wait(self):
         self.put(tasks.waits_briefly, "ab")
         work()
@@ -52,6 +54,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             eventually(lambda: ["ordinary"] in calls)
             may_end.set()
 
+    @tag("lengthy")
     @override_settings(NOBROKER={"VISIBILITY_TIMEOUT": 1})
     def test_leases_of_companions_are_renewed(self):
         may_end = self.hold()
@@ -62,6 +65,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             eventually(lambda: self.rows("lease_expires_at")[1] > before)
             may_end.set()
 
+    @tag("lengthy")
     def test_cancelled_jobs_keep_their_keys_and_do_not_stop_the_call(self):
         may_end = self.hold()
         jobs = [self.put(tasks.on_loop.using(ordered=item), item)[0] for item in "abc"]
@@ -85,6 +89,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             running.wait()
         self.assertEqual(self.rows("state"), ["cancelled"] * 2)
 
+    @tag("lengthy")
     def test_time_limit_costs_each_job_an_attempt(self):
         self.put(tasks.sleeps.using(timeout=0.1), "ab")
         work()
@@ -118,6 +123,7 @@ class RunningTests(ManyCase, TransactionTestCase):
         self.assertCountEqual([item for call in calls for item in call], range(40))
         self.assertEqual(self.rows("state", "attempts"), [("done", 2)] * 40)
 
+    @tag("lengthy")
     def test_probe_counts_as_the_start_of_its_call(self):
         self.does(raises(OSError()))
         self.put(tasks.plain, "abc")
@@ -131,6 +137,7 @@ class RunningTests(ManyCase, TransactionTestCase):
         [probe] = bench.claimed_jobs.withdraw()
         self.assertEqual((len(probe.carried), bench.claimed_jobs.unfinished), (2, 0))
 
+    @tag("lengthy")
     def test_probe_has_a_session_of_its_own(self):
         def behave(items):
             with connection.cursor() as cursor:
@@ -144,6 +151,7 @@ class RunningTests(ManyCase, TransactionTestCase):
             work()
         self.assertEqual(self.rows("state"), ["done", "ready"])
 
+    @tag("lengthy")
     def test_stop_during_a_probe_releases_the_rest(self):
         self.does(raises(OSError()))
         jobs = self.put(tasks.plain, "abcd")

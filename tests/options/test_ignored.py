@@ -137,6 +137,7 @@ class CheckTests(SimpleTestCase):
         self.assertIn("timedelta(days=90)", project)
         self.assertIn("['b']['KEEP_DONE'] is 366, which could be days or seconds", queue)
 
+    @tag("lengthy")
     def test_deliberate_retention_is_accepted(self):
         for value in (None, 0, 367, timedelta(seconds=90)):
             self.assertEqual(self.said(NOBROKER={"KEEP_DONE": value}), [])

@@ -1,6 +1,7 @@
 """The hot statements, sent by the package itself and explained just before they run."""
 
 from django.db import connection
+from django.test import tag
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.consuming.leasing import controls_query, read_controls
@@ -173,6 +174,7 @@ class HotStatements(Quiet):
         order = ("queue", "priority", "lease_losses", "available_at", *more)
         self.assertEqual([each for each in columns if each != "state"], [*order], columns)
 
+    @tag("lengthy")
     def test_settlement(self):
         for name, ending in (*ENDINGS.items(), ("any", any_ending)):
             jobs = held(sum(SIZES))
@@ -183,6 +185,7 @@ class HotStatements(Quiet):
                     self.assert_by(plans[:1], PRIMARY)
                     self.assert_by(plans[1:], PRIMARY, few=True)
 
+    @tag("lengthy")
     def test_renewal(self):
         held_jobs = held(max(SIZES))
         for count in SIZES:
@@ -207,6 +210,7 @@ class HotStatements(Quiet):
             settle.ack_late(ALIAS, settle.acked(job))
         self.assert_by(plans, PRIMARY)
 
+    @tag("lengthy")
     def test_reaping(self):
         # MySQL has the state in front of other indexes too, and may find the leased ones there.
         looks = [EXPIRY, LANE, SETTLED] if connection.vendor == "mysql" else [EXPIRY]
@@ -251,6 +255,7 @@ class HotStatements(Quiet):
             transitions.delete(Job.objects.filter(pk=dead.pk))
         self.assert_by(plans, PRIMARY, SETTLED, *self.guessed, few=True)
 
+    @tag("lengthy")
     def test_what_people_do_to_many_jobs(self):
         jobs = Queue("mail").jobs.filter(pk__lt=5_000)
         with explained() as plans:

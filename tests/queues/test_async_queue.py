@@ -232,6 +232,7 @@ class ProgramTests(TransactionTestCase):
 
         run(count())
 
+    @tag("lengthy")
     def test_async_job_consumes_another_queue(self):
         async def handler(job):
             async with Queue("other") as queue:

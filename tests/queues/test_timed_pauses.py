@@ -4,7 +4,7 @@ from datetime import timedelta
 from io import StringIO
 
 from django.core.management import call_command
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Queue, QueueError, transitions
 from django_nobroker.db.clock import Now
@@ -52,6 +52,7 @@ class TimedPauseTests(TestCase):
         transitions.pauses.forget_ended("default")
         self.assertCountEqual(QueueControl.stored.in_bulk(), ["long", "endless"])
 
+    @tag("lengthy")
     def test_skip_delays_ends_it(self):
         self.queue.pause(3600)
         run_due(handler=lambda job: None)

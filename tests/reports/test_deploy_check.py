@@ -7,7 +7,7 @@ from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.db.migrations.loader import MigrationLoader
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Batch, Job, Limit, Queue, forget, schedule, tasks
 from django_nobroker.models import Schedule
@@ -57,6 +57,7 @@ class CheckTests(TestCase):
         self.assertRegex(text, "Schedule sums .* does not receive 'dry_run'")
         self.assertEqual(code, 0)
 
+    @tag("lengthy")
     def test_subjects_of_a_missing_model_are_named_until_the_manuals_migration_has_run(self):
         for subject in ("clinic.appointment:1", "clinic.appointment:a:b", "auth.user:1", "stock:1"):
             Queue().enqueue(1, subject=subject)

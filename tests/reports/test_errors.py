@@ -121,6 +121,7 @@ class CutTests(TestCase):
 
 
 class DetailTests(TestCase):
+    @tag("lengthy")
     def test_wrapped_error_and_its_line_are_found(self):
         for name, function in {
             "from": wrapped,

@@ -92,6 +92,7 @@ class ImportTests(TestCase):
             self.assertEqual(self.get(page).json()["warnings"], [])
         self.assertNotIn(NOISY, sys.modules)
 
+    @tag("lengthy")
     def test_health_url_warns_about_an_imported_handler(self):
         for path in ("json.dumps", "json:JSONEncoder.encode"):
             with self.settings(NOBROKER={"METRICS_TOKEN": TOKEN, "HANDLER": path}):

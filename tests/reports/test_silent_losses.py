@@ -61,6 +61,7 @@ class ExpiryTests(Quiet, TestCase):
         run_due()
         Job.objects.filter(state="cancelled").update(finished_at=Ahead(-60))
 
+    @tag("lengthy")
     def test_three_expiries_without_a_run_fail_the_check_until_a_job_runs(self):
         Queue().enqueue("code")
         run_due()

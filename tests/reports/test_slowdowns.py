@@ -41,6 +41,7 @@ class SlowTests(SimpleTestCase):
         for before, after in ((1, [1.4] * 50), (0.02, [0.09] * 50), (1, [900]), (3, [1] * 50)):
             self.assertIsNone(slow([[before] * 50, after]))
 
+    @tag("lengthy")
     def test_rare_task_whose_run_time_varies_is_no_incident(self):
         chance = random.Random(1)
         for _ in range(500):

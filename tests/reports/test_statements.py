@@ -48,6 +48,7 @@ class RerunTests(TestCase):
         statements = [one["sql"].replace("`", '"') for one in sent]
         return sum('"metadata"' in text for text in statements if not text.startswith("UPDATE"))
 
+    @tag("lengthy")
     def test_small_jobs_are_read_together(self):
         self.assertEqual(self.rerun(range(30)), self.rerun(range(2)))
 

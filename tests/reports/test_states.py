@@ -69,6 +69,7 @@ class StateTests(VerbCase):
         nobroker("retry", "--state", "cancelled", "--yes")
         self.assertEqual(self.due(), {"ready", "retrying", "cancelled"})
 
+    @tag("lengthy")
     def test_dlq_shows_the_error_message(self):
         dead(ValueError("card declined\nsecond line"), queue="pay")
         self.assertIn("ValueError: card declined\n", nobroker("dlq"))

@@ -78,6 +78,7 @@ class AnswerTests(ViewCase):
         self.assertIn("version=0.0.4", response["Content-Type"])
         self.assertContains(response, 'nobroker_jobs{queue="mail",state="ready"} 1\n')
 
+    @tag("lengthy")
     def test_a_missing_worker_takes_no_web_server_out_of_service(self):
         job = Queue("mail").enqueue(1)
         self.assertEqual(self.get("health").status_code, 200)

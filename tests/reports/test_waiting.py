@@ -69,6 +69,7 @@ class WaitingTests(TestCase):
             alter(job, available_at=Ahead(number - 10), lease_losses=2 * (job == lost))
         self.assertEqual([found(job)[0].ahead for job in (first, lost, last)], [0, 1, 2])
 
+    @tag("lengthy")
     def test_job_that_takes_turns_after_crashes_says_so(self):
         running, waiting = self.queue.enqueue_many(range(2), max_attempts=4)
         self.queue.lease_one()

@@ -24,6 +24,7 @@ class AdminTests(Shop, TestCase):
         self.apples = self.product()
         self.work()
 
+    @tag("lengthy")
     def test_the_email_follows_all_thumbnails(self):
         data = {"action": "remake", "_selected_action": self.apples.pk}
         url = reverse("admin:shop_product_changelist")

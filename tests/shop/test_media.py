@@ -34,6 +34,7 @@ class EmbeddingTests(Quiet, TestCase):
     def job_states(self):
         return Counter(Job.objects.values_list("state", flat=True))
 
+    @tag("lengthy")
     def test_one_model_embeds_many_items_in_each_call(self):
         self.add(["abc"] * 35)
         run_due(raise_errors=True)

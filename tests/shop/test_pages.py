@@ -43,6 +43,7 @@ class SignUp(Shop):
         self.assertEqual(self.client.get("/").context["user"], User.objects.get())
         self.assertEqual(Job.objects.count(), 1)
 
+    @tag("lengthy")
     def test_second_sign_up_corrects_the_address(self):
         self.client_class().post("/signup/", FORM | {"email": "ada@custmers.example"})
         self.work()
@@ -52,6 +53,7 @@ class SignUp(Shop):
         self.assertEqual(User.objects.get().email, FORM["email"])
         self.assertEqual([sent.to for sent in mail.outbox[1:]], [[FORM["email"]]])
 
+    @tag("lengthy")
     def test_address_stays_without_the_password_or_a_change(self):
         self.client_class().post("/signup/", FORM)
         other = dict.fromkeys(("password1", "password2"), "some other words")
@@ -72,6 +74,7 @@ class SignUp(Shop):
         self.assertFalse(User.objects.exists())
         self.assertFalse(Job.objects.exists())
 
+    @tag("lengthy")
     def test_invalid_form_leaves_no_user_or_job(self):
         answer = self.client.post("/signup/", FORM | {"password2": "something else"})
         self.assertEqual(answer.status_code, 200)
@@ -180,6 +183,7 @@ class ChangedCatalogueTests(Shop, TestCase):
         self.page = self.client.post("/", form | dict(hidden))
         return self.page
 
+    @tag("lengthy")
     def test_changed_price_must_be_confirmed(self):
         Product.objects.filter(name="Apples").update(price="3.00")
         self.assertContains(self.buy(self.apples), "The price of Apples has changed to € 3.00")

@@ -93,6 +93,7 @@ class NewerTablesTests(Quiet, TransactionTestCase):
                     for constraint in constraints if connection.vendor == "mysql" else ():
                         editor.add_constraint(Job, constraint)
 
+    @tag("lengthy")
     def test_job_in_an_unknown_state_is_left_alone(self):
         with self.any_state():
             parked = queue.enqueue(1, job_id="parked")

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 from django.db.models import F, Q
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue
 from django_nobroker.db.clock import Ahead, BroughtForward, Now, Shifted, TimeOr
@@ -53,6 +53,7 @@ class ExpressionTests(TestCase):
                 value, now = self.evaluate(Ahead(F("snoozes") * 86400.0), snoozes=days)
                 self.assertEqual(value - now, timedelta(days=days))
 
+    @tag("lengthy")
     def test_spread_fills_its_period_and_is_drawn_anew(self):
         Queue().enqueue_many(range(200))
         orders = []

@@ -183,6 +183,7 @@ class NotLeasedTests(TestCase):
         with self.assertRaisesMessage(LeaseLost, "did not come from Queue.lease()"):
             Queue().progress(Queue().enqueue({}), 0.5)
 
+    @tag("lengthy")
     def test_job_returned_by_get_cannot_be_settled(self):
         for name in ("ack", "nack", "reject", "cancel"):
             Queue().enqueue({})
@@ -195,6 +196,7 @@ class NotLeasedTests(TestCase):
 class TwiceTests(TestCase):
     """The same transition twice counts once."""
 
+    @tag("lengthy")
     def test_only_renewals_and_progress_can_be_repeated(self):
         for name, move in HOLDERS.items():
             Queue().enqueue({})

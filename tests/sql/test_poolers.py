@@ -105,6 +105,7 @@ class CrowdedTests(Quiet, TransactionTestCase):
             work(handler)
         self.assertRegex(logs.output[0], f"{job}: .* will run again .* no free connection")
 
+    @tag("lengthy")
     def test_full_pool_does_not_count_against_an_atomic_handler(self):
         job = Queue().enqueue(1, max_attempts=1)
         errors = [OperationalError("gone away")]

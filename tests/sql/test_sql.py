@@ -175,6 +175,7 @@ class BatchTests(TestCase):
         with self.assertNumQueries(0):
             self.assertEqual(settle.extend("default", []), set())
 
+    @tag("lengthy")
     def test_batch_of_a_thousand_rows_is_applied(self):
         jobs = self.held(1000)
         self.assertEqual(len(settle.extend("default", [(job, 60) for job in jobs])), 1000)

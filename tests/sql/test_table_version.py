@@ -5,7 +5,7 @@ from io import StringIO
 from django.core.management import call_command
 from django.core.management.sql import emit_post_migrate_signal
 from django.db import connection
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker.exceptions import DatabaseNotReady
 from django_nobroker.models import FORMAT_VERSION, Format, Job, WorkerProcess
@@ -47,6 +47,7 @@ class MissingTablesTests(TransactionTestCase):
             with connection.schema_editor() as editor:
                 editor.alter_db_table(WorkerProcess, "elsewhere_worker", "nobroker_worker")
 
+    @tag("lengthy")
     def test_missing_column_asks_for_migrate(self):
         rename = "ALTER TABLE nobroker_worker RENAME COLUMN {} TO {}"
         with connection.cursor() as cursor:

@@ -61,6 +61,7 @@ class WalGuardTests(Quiet, TransactionTestCase):
         self.connection.close()
         self.assert_wal_survives_a_backup()
 
+    @tag("lengthy")
     def test_many_files_use_few_descriptors_and_a_configured_one_stays_guarded(self):
         site, before = self.path, len(os.listdir("/proc/self/fd"))
         self.enterContext(mock.patch.object(wal_guard, "MOST_SPARE", len(wal_guard._spare) + 4))
@@ -91,6 +92,7 @@ class WalGuardTests(Quiet, TransactionTestCase):
         self.run_job(lambda other: other.cursor().execute("CREATE TABLE report (n)"))
         self.assertFalse(self.wal.exists())
 
+    @tag("lengthy")
     def test_job_can_take_a_file_out_of_wal_mode(self):
         self.run_job(lambda other: other.cursor().execute("PRAGMA journal_mode=DELETE").fetchall())
         self.assertFalse(self.wal.exists())

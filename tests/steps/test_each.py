@@ -111,6 +111,7 @@ class RelationTests(EachTestCase):
     def test_rows_that_differ_in_an_annotation_are_kept(self):
         self.assertEqual(len(self.seen(Row.objects.filter(pk=2).annotate(to=F("details")))), 4)
 
+    @tag("lengthy")
     def test_values_grouped_by_the_key(self):
         keys = Row.objects.filter(details__count=0).values_list("pk")
         self.assertEqual(self.seen(keys.distinct()), [(1,), (2,), (3,)])

@@ -50,6 +50,7 @@ class GivingWayTests(Quiet, TransactionTestCase):
             self.assertEqual((fresh(self.loop).state, fresh(self.loop).attempts), ("ready", 0))
             Queue("b").cancel(id=self.loop.id)
 
+    @tag("lengthy")
     def test_loop_continues_without_waiting_for_its_rate_after_giving_way_or_a_stop(self):
         rate = Rate(1, per=86400)
         with self.looping(["b"], rate=rate):

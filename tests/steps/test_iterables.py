@@ -53,6 +53,7 @@ class IterableTests(Quiet, Tables, TestCase):
                 self.assertEqual((fresh(job).state, counts()), ("done", [1] * 10))
                 self.assertEqual(job.steps.get().rows_total, 10)
 
+    @tag("lengthy")
     def test_chunk_size_may_change(self):
         Queue().enqueue(None)
         for size, fail_at in [(3, 5), (2, 8), (7, None)]:
@@ -67,6 +68,7 @@ class IterableTests(Quiet, Tables, TestCase):
         run_due(handler=self.loop(lambda: [1, 2, 4, 5, 6], 2))
         self.assertEqual(counts()[:7], [1, 1, 0, 1, 1, 1, 0])
 
+    @tag("lengthy")
     def test_moved_items_are_refused(self):
         job = Queue().enqueue(None)
         run_due(handler=self.loop(lambda: range(1, 11), 4, fail_at=5))
@@ -148,6 +150,7 @@ class IterableTests(Quiet, Tables, TestCase):
         stats = run_due(handler=self.loop(items, 3), skip_delays=True)
         self.assertEqual((stats.failed, counts()), (1, [1] * 5 + [0] * 5))
 
+    @tag("lengthy")
     def test_progress_needs_a_length(self):
         for items, progress, text in [
             (lambda: range(1, 11), 0.4, "4 of 10 rows"),

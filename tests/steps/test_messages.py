@@ -384,6 +384,7 @@ class SendTests(MessageTestCase):
 
 
 class TerminalTests(MessageTestCase):
+    @tag("lengthy")
     def test_send_by_key(self):
         job = self.waiting(job_id="import-7")
         self.assertIn("Waiting for the message “approval”", nobroker("show", job.pk))
@@ -392,6 +393,7 @@ class TerminalTests(MessageTestCase):
         self.assertEqual(self.received, [{"by": 7}])
         self.assertIn('approval: received {"by": 7}', nobroker("show", job.pk))
 
+    @tag("lengthy")
     def test_errors_and_exit_codes(self):
         job = self.waiting()
         nobroker("send", job.pk, "taken")
@@ -410,6 +412,7 @@ class TerminalTests(MessageTestCase):
         with self.assertRaisesMessage(CommandError, "text in double quotes"):
             nobroker("send", self.waiting().pk, "approval", "yes")
 
+    @tag("lengthy")
     def test_secrets_are_masked_and_control_characters_escaped(self):
         job = self.waiting({"password": "canary-payload"})
         send(job, "login", {"api_key": "canary-key", "note": "canary-payload \x1b[2J"})
@@ -420,6 +423,7 @@ class TerminalTests(MessageTestCase):
         steps = json.loads(nobroker("show", job.pk, "--json", "--secrets"))["steps"]
         self.assertEqual(steps[-1]["message"], "canary-token")
 
+    @tag("lengthy")
     def test_secret_of_a_message_is_masked_in_errors(self):
         def handler(job):
             raise Reject(f"cannot use {job.receive('login')['api_key']} today")

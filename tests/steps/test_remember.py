@@ -304,6 +304,7 @@ class WorkerTests(Calls, TransactionTestCase):
         self.assert_outcome("dead", a=1, c=1)
         self.assert_saved("a", "c")
 
+    @tag("lengthy")
     def test_each_run_makes_a_call_if_the_worker_always_reaches_its_limit_first(self):
         def handler(job):
             self.worker._latest_run.context.stop_at_limit()
@@ -315,6 +316,7 @@ class WorkerTests(Calls, TransactionTestCase):
         self.work(handler)
         self.assert_outcome("done", a=1, b=1)
 
+    @tag("lengthy")
     def test_stop_saves_calls_under_way_and_begins_no_other(self):
         async def handler(job):
             async with asyncio.TaskGroup() as group:
@@ -330,6 +332,7 @@ class WorkerTests(Calls, TransactionTestCase):
         self.assert_saved("a")
         self.assertFalse(Attempt.objects.exists())
 
+    @tag("lengthy")
     def test_stop_during_a_sync_call_suspends_before_the_next(self):
         def ask_and_stop(job):
             self.worker.stop()

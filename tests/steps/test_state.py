@@ -3,7 +3,7 @@
 from collections import Counter
 from unittest import skipUnless
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, Rate, Retry, Snooze, task
 from django_nobroker.tasks import SUPPORTED
@@ -40,6 +40,7 @@ class LoopCase(Quiet, TestCase):
 
 
 class StateTests(LoopCase):
+    @tag("lengthy")
     def test_state_is_the_same_however_often_the_job_resumes(self):
         def handler(job):
             with numbers(job) as rows:
@@ -76,6 +77,7 @@ class StateTests(LoopCase):
         self.run_job(handler)
         self.assertEqual(firsts, [1])
 
+    @tag("lengthy")
     def test_value_that_a_resume_would_change_kills_the_job_and_commits_nothing(self):
         for value in ({1: 2}, (1, 2), {1}, Counter()):
 
@@ -89,6 +91,7 @@ class StateTests(LoopCase):
             self.assertRegex(fresh(job).last_error, "StepError.*the state of loop 'rows'")
             self.assertEqual((fresh(job).state, job.steps.count()), ("dead", 0))
 
+    @tag("lengthy")
     def test_cursor_without_a_state_is_stored_bare_and_can_get_one(self):
         def stop_after_a_chunk(job):
             with numbers(job) as rows:
@@ -118,6 +121,7 @@ class ProgressTests(LoopCase):
     def look(self, job):
         self.seen.append(Job.objects.get(pk=job.pk).progress)
 
+    @tag("lengthy")
     def test_total_gives_progress_that_every_run_begins_with(self):
         def handler(job):
             self.look(job)
@@ -181,6 +185,7 @@ class TrialTests(LoopCase):
     def test_restart_does_not_wait_for_the_rate_again(self):
         self.assertEqual(self.runs(run_due, [1], rate=Rate(1, per=3600)), 2)
 
+    @tag("lengthy")
     def test_worker_restarts_it_only_with_debug(self):
         def run(queue, handler):
             work(handler)

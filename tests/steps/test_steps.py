@@ -71,6 +71,7 @@ class StepTests(Quiet, Tables, TestCase):
         Queue().enqueue(None)
         self.assertEqual((run_due(handler=handler).succeeded, Step.objects.get().value), (1, "1"))
 
+    @tag("lengthy")
     def test_suspended_task_is_not_finished(self):
         task_finished.connect(receiver := lambda task_result, **kwargs: seen.append(task_result))
         self.addCleanup(task_finished.disconnect, receiver)
@@ -100,6 +101,7 @@ class StepTests(Quiet, Tables, TestCase):
             self.assertIs(async_to_sync(job.areceive)("approval"), mocks["receive"].return_value)
         mocks["sleep"].assert_called_once_with("wait", 60)
 
+    @tag("lengthy")
     def test_interruptions_before_a_checkpoint_do_not_count(self):
         def handler(job):
             if (number := Step.objects.count()) < 15:
@@ -192,14 +194,17 @@ class RepairTests(Quiet, Tables, TestCase):
         self.client.post(url, {"confirmed": "yes"})
         self.assertEqual(run_due(handler=self.handler).succeeded, 1)
 
+    @tag("lengthy")
     def test_retry_resumes_from_the_checkpoints(self):
         self.act("retry")
         self.assertEqual((self.calls, counts()), ([1, 2], [1] * 10))
 
+    @tag("lengthy")
     def test_restart_discards_the_checkpoints(self):
         self.act("restart")
         self.assertEqual((self.calls, counts()), ([1, 2, 1, 2], [2] * 4 + [1] * 6))
 
+    @tag("lengthy")
     def test_restart_from_the_terminal(self):
         self.assertIn("restarted", nobroker("retry", "-q", "default", "--restart", "--yes"))
         run_due(handler=self.handler)
@@ -209,6 +214,7 @@ class RepairTests(Quiet, Tables, TestCase):
         Queue().requeue_dead()
         self.assertEqual((transitions.restart(Job.objects.all()), Step.objects.count()), (0, 3))
 
+    @tag("lengthy")
     def test_steps_are_shown(self):
         page = self.client.get(reverse("admin:nobroker_job_change", args=[self.job.pk]))
         for text in ("&lt;first&gt;: done", "third: 4 of 10 rows, about", "Restart"):

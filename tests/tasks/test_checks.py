@@ -96,11 +96,13 @@ class PolicyCheckTests(SimpleTestCase):
         with self.settings(NOBROKER={"QUEUES": {"failures": {}}}):
             self.assertEqual(self.check("on_dead='failures'"), "")
 
+    @tag("lengthy")
     def test_unusable_annotation_is_an_error(self):
         for annotation in ("'Missing'", "UUID | str", "tuple[UUID, int]", "dict[UUID, int]"):
             found = self.check("typed=True", f"key: {annotation}")
             self.assertRegex(found, "E050.*checked.tasks.sample.*parameter 'key'")
 
+    @tag("lengthy")
     def test_typed_task_with_a_model_fails_the_check(self):
         model = "__import__('pydantic').RootModel[int]"
         for annotation in ("Point", "list[Point] | None", model):
@@ -116,6 +118,7 @@ class PolicyCheckTests(SimpleTestCase):
         found = self.check("pydantic=True", "key: type(open)")
         self.assertRegex(found, "E050.*sample has pydantic=True.*parameter 'key'")
 
+    @tag("lengthy")
     def test_different_counts_for_one_key_are_reported(self):
         for rate in ("6, per=60", "5, per=1"):
             found = self.check(f"rate=Rate({rate}, key='api:{{id}}')", "id")
@@ -124,6 +127,7 @@ class PolicyCheckTests(SimpleTestCase):
         with self.settings(NOBROKER={"QUEUES": {"mail": {"GATES": gates}}}):
             self.assertRegex(self.check("limit=Limit(1, key='erp')"), "2 in queue mail, 1 in")
 
+    @tag("lengthy")
     def test_key_that_shows_a_masked_argument_is_an_error(self):
         for gate in ("limit=Limit(1, 'cart:{session_key}')", "ordered='{cart[session_key]}'"):
             found = self.check(gate, "session_key, cart")
@@ -144,6 +148,7 @@ class PolicyCheckTests(SimpleTestCase):
                 self.assertEqual(any(check_shown_keys({"a task": Gates(ordered=key)})), is_leak)
         self.assertEqual(leaks, {False, True})
 
+    @tag("lengthy")
     def test_same_count_or_another_key_is_no_conflict(self):
         for gate in (
             "rate=Rate(5, 60.0, 'api:{id}')",
@@ -158,6 +163,7 @@ class PolicyCheckTests(SimpleTestCase):
             self.assertEqual(self.check("limit=Limit(1, key='{email}')", "email"), "")
             self.assertIn("E055", self.check("limit=Limit(1, key='{host}')", "host"))
 
+    @tag("lengthy")
     def test_own_limit_beside_another_of_the_queue_needs_own_gates(self):
         # The check also sees the tasks that other tests have imported, so the key is unique.
         gates = {"limit": Limit(2, key="own-gates")}
@@ -176,6 +182,7 @@ class PolicyCheckTests(SimpleTestCase):
             self.assertNotIn("E071", self.check("unique=Unique()", "other"))
             self.assertNotIn("E071", self.check("unique=Unique()", "**options"))
 
+    @tag("lengthy")
     def test_key_of_a_queue_that_fits_none_of_its_tasks_is_reported(self):
         backends = {"default": {"BACKEND": settings.TASKS["default"]["BACKEND"], "QUEUES": []}}
         for key, count in (("{warehouse}", 0), ("{wearhouse}", 1)):
@@ -187,11 +194,13 @@ class PolicyCheckTests(SimpleTestCase):
                     found = [one for one in run_checks() if one.id == "nobroker.W070"]
             self.assertEqual([key in one.msg for one in found], [True] * count)
 
+    @tag("lengthy")
     def test_more_waits_than_the_queues_attempts_are_reported(self):
         self.assertRegex(self.check("backoff=[60] * 21"), "W012.*Set max_attempts to 22")
         self.assertEqual(self.check("backoff=[60] * 20"), "")
         self.assertEqual(self.check("backoff=[60] * 21, max_attempts=22"), "")
 
+    @tag("lengthy")
     def test_unusable_hook_is_reported(self):
         self.assertRegex(self.check("on_dead=takes_two"), "E051.*'error'")
         self.assertRegex(self.check("on_dead=print"), "E052.*Decorate the function with @task")

@@ -72,6 +72,7 @@ class OnDeadTests(JobAssertions, TestCase):
         run_due("default", handler)
         self.assertEnqueued("failures", {"id": job.id}, count=1)
 
+    @tag("lengthy")
     def test_hook_runs_for_any_error_of_an_explicit_handler(self):
         for error in (Reject, Retry, StepError, Interrupted, SystemExit):
             with self.subTest(error):

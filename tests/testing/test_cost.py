@@ -19,6 +19,7 @@ class CostTests(Fast, Quiet, TestCase):
         for table in ("nobroker_batch", "nobroker_log", "nobroker_step", "nobroker_minute"):
             self.assertEqual(sum(table in one for one in counter.statements), 1, table)
 
+    @tag("lengthy")
     def test_skipped_delays_repeat_no_search_for_old_rows(self):
         def drip(job):
             for day in range(5):

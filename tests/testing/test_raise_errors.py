@@ -4,7 +4,7 @@ from traceback import format_exception
 
 from django.contrib.auth.models import Group
 from django.db import IntegrityError
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, Queue, Reject, Retry, Snooze
 from django_nobroker.exceptions import UnknownTask
@@ -20,6 +20,7 @@ def raising(error):
 
 
 class RaiseErrorsTests(TestCase):
+    @tag("lengthy")
     def test_attempt_is_settled_and_later_jobs_stay_untouched(self):
         for run in (run_due, run_interrupted):
             for error, state in [

@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 from unittest import mock
 from zoneinfo import ZoneInfo
 
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 
 from django_nobroker import QueueError, schedule
 from django_nobroker.models import Schedule
@@ -31,6 +31,7 @@ def slots(*names, **times):
 
 
 class EnqueuePeriodicTests(TestCase):
+    @tag("lengthy")
     def test_slot_in_the_last_minute_runs_once_without_jitter_and_keeps_the_plan(self):
         digest(jitter=3600, expires=60)
         planned = Schedule.objects.get().next_at

@@ -98,6 +98,7 @@ class DelayEndsBetweenRunsTests(Quiet, TestCase):
         Queue().enqueue("soon", delay=3600)
         self.assertEqual(self.run_and_then(Job.objects.all().run_now), ["soon"])
 
+    @tag("lengthy")
     def test_job_runs_before_the_next_delay_is_skipped(self):
         soon = Queue().enqueue("soon", delay=3600)
         Queue().enqueue("later", delay=7200, priority=10)
@@ -113,6 +114,7 @@ class DelayEndsBetweenRunsTests(Quiet, TestCase):
         transitions.pause_key("default", "key", 3600)
         self.assertEqual(self.run_and_then(end_pause), ["paused"])
 
+    @tag("lengthy")
     def test_endless_delays_raise(self):
         def snooze(job):
             raise Snooze(3600)

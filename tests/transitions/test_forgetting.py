@@ -128,6 +128,7 @@ class ForgettingCases(Quiet):
         action = {"action": "pause", "_selected_action": [f"digest:{who}"]}
         self.client.post(reverse("admin:nobroker_schedule_changelist"), action)
 
+    @tag("lengthy")
     @skipUnless(SUPPORTED, "needs a tasks framework")
     def test_no_table_names_a_user_who_has_used_every_feature(self):
         logger.addHandler(handler := JobLogHandler())
@@ -189,6 +190,7 @@ class ForgettingCases(Quiet):
         groups[0].delete()
         self.assertEqual(states(*jobs), [None, "ready"])
 
+    @tag("lengthy")
     def test_dependant_is_cancelled_and_a_shared_batch_goes_on(self):
         queue = Queue()
         with Batch() as batch:
@@ -199,6 +201,7 @@ class ForgettingCases(Quiet):
         run_due(handler=lambda job: None)
         self.assertEqual(states(other, *jobs), ["done", "cancelled", "done"])
 
+    @tag("lengthy")
     def test_recent_start_still_counts_towards_a_shared_rate(self):
         rate = Rate(1, per=HOUR, key="provider")
         jobs = [Queue().enqueue(1, subject=name, rate=rate) for name in ("user:1", "user:2")]
@@ -207,6 +210,7 @@ class ForgettingCases(Quiet):
         run_due(handler=lambda job: None)
         self.assertEqual(states(*jobs), [None, "ready"])
 
+    @tag("lengthy")
     def test_job_that_forgets_its_own_subject_goes_only_when_it_succeeds(self):
         def handler(job):
             forget(job.subject)

@@ -5,7 +5,7 @@ from unittest import skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import transaction
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Batch, Job, KeyTaken, Queue, Unique
 from django_nobroker.exceptions import JobReplaced
@@ -45,6 +45,7 @@ def payloads_run():
 
 
 class ReplacementTests(Quiet, TestCase):
+    @tag("lengthy")
     def test_cancelled_job_gives_up_its_key_and_cannot_be_retried(self):
         for gates in ({}, {"ordered": "customer"}):
             with self.subTest(gates):
@@ -90,6 +91,7 @@ class ReplacementTests(Quiet, TestCase):
             transaction.set_rollback(True)
         self.assertEqual((Queue().get("key"), Job.objects.all().retry()), (old, 1))
 
+    @tag("lengthy")
     def test_undo_leaves_a_replaced_job_out_and_says_why(self):
         Queue().enqueue("old", job_id="key")
         nobroker("cancel", "--queue=default", "--yes")

@@ -6,7 +6,7 @@ from unittest import skipUnless
 
 from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Job, Limit, Queue, QueueError, sql, task
 
@@ -31,6 +31,7 @@ class OpenCursorTests(TransactionTestCase):
     def write_elsewhere(self):
         self.other.connection.execute("UPDATE auth_group SET name = name || '.'")
 
+    @tag("lengthy")
     def test_every_kind_of_enqueue_is_written_and_the_loop_continues(self):
         rows, queue = self.open_cursor(), Queue()
         self.write_elsewhere()

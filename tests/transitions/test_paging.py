@@ -4,7 +4,7 @@ from itertools import islice
 from unittest import mock
 
 from django.db import transaction
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Batch, Job, Queue, transitions
 from django_nobroker.models import Ticket
@@ -42,6 +42,7 @@ class PagingTests(Quiet, TestCase):
         Queue().enqueue_many(range(4))
         self.for_each_page(check)
 
+    @tag("lengthy")
     def test_finished_jobs_are_rerun_and_exported_once(self):
         def check(page):
             self.assertEqual(transitions.rerun(self.jobs.filter(state="done")), 4)

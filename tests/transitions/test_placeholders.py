@@ -94,6 +94,7 @@ class JobIdTests(TestCase):
                 history(lambda some: [digest.enqueue(n) for n in some], numbers),
             )
 
+    @tag("lengthy")
     @needs_own_sql
     @override_settings(NOBROKER={"QUEUES": {"default": {"GATES": {"ordered": "all"}}}})
     def test_free_taken_and_repeated_keys_take_no_statement_for_each_job(self):

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta, timezone
 
 from django.contrib.auth.models import User
 from django.db import transaction
-from django.test import TestCase, override_settings
+from django.test import TestCase, override_settings, tag
 from django.utils.timezone import now
 
 from django_nobroker import Queue, QueueError, SerializationError
@@ -26,6 +26,7 @@ class BadInputTests(TestCase):
                     self.assertEqual(Job.objects.count(), 0)
                 self.assertEqual(User.objects.filter(pk=user.pk).delete()[0], 1)
 
+    @tag("lengthy")
     def test_invalid_payloads_are_refused(self):
         for value in (
             {1},
@@ -44,6 +45,7 @@ class BadInputTests(TestCase):
         for priority in (-101, 101, 10**30, 1.0, "1", None, True, float("nan")):
             self.assertRefused(QueueError, priority=priority)
 
+    @tag("lengthy")
     def test_invalid_delays_are_refused(self):
         for delay in (10**12, 10**400, float("nan"), float("inf"), "5", None, True, timedelta.max):
             self.assertRefused(QueueError, delay=delay)

@@ -2,7 +2,7 @@
 
 from unittest import skipUnless
 
-from django.test import TestCase
+from django.test import TestCase, tag
 
 from django_nobroker import Job, schedule, task, unschedule
 from django_nobroker.models import Schedule
@@ -49,6 +49,7 @@ class ScheduleSubjectTests(Quiet, TestCase):
     def test_schedule_whose_arguments_do_not_fit_the_subject_runs(self):
         self.assertEqual(run("pull").subject, "nobroker.schedule:pull")
 
+    @tag("lengthy")
     def test_new_schedules_wait_for_the_jobs_that_were_run_by_hand(self):
         entry = {"task": f"{__name__}.pull", "args": [{"id": 7}], "every": SELDOM}
         entries = dict.fromkeys(["pull", "pull 2", *map(str, range(periodic.CHUNK))], entry)

@@ -235,6 +235,7 @@ class ExportTests(FileMixin, TestCase):
                 self.path = folder / name
                 self.assertEqual(self.in_file("payload"), [b"1"])
 
+    @tag("lengthy")
     def test_follow_creates_a_new_file_after_a_move(self):
         shipped = self.path.with_name("shipped.ukue")
 

@@ -41,6 +41,7 @@ class RoundTripTests(SimpleTestCase):
     def test_any_json_value_round_trips(self, value):
         self.assertComesBack(value)
 
+    @tag("lengthy")
     @given(TEXT)
     def test_any_text_round_trips_or_is_refused(self, text):
         if is_paired(text):

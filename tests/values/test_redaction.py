@@ -4,7 +4,7 @@ import json
 import random
 from urllib.parse import quote_plus
 
-from django.test import SimpleTestCase, override_settings
+from django.test import SimpleTestCase, override_settings, tag
 from django.utils.functional import SimpleLazyObject
 
 from django_nobroker.masking.masks import MASK, SECRET_KEYS, mask, unmask
@@ -124,6 +124,7 @@ class SecretTests(SimpleTestCase):
         self.assertRegex(text, r"^a{400}\*\n… \d+ characters cut …\n\*b{400}$")
         self.assertEqual(hidden(f"bad {key[:20]}", {"private_key": key}, is_cut=True), "bad *")
 
+    @tag("lengthy")
     def test_any_string_survives_masking_and_restoring(self):
         parts = [*"?&#=:@/'\" ;,\\\n.", "token", "cookie", "Bearer ", "x://", "ab12cd34", "key"]
         generator = random.Random(1)

@@ -78,6 +78,7 @@ class LifecycleTests(TransactionTestCase):
             self.assertFalse(one._latest_run.context.is_aborting)
             self.assertIs(getsignal(SIGTERM), before)
 
+    @tag("lengthy")
     def test_project_keeps_its_sigterm_handler_whatever_a_receiver_installs(self):
         own = mock.Mock()
         self.connect(worker_started, lambda **kwargs: set_handler(SIGTERM, mock.Mock()))
@@ -90,10 +91,12 @@ class LifecycleTests(TransactionTestCase):
         with self.assertLogs("django_nobroker", "ERROR"):
             self.assert_stops_gracefully(lambda usual: mock.Mock(side_effect=ValueError))
 
+    @tag("lengthy")
     @mock.patch.object(process, "SAME_STOP_WITHIN", 0.0)
     def test_sigterm_that_is_passed_on_late_is_no_second_signal(self):
         self.assert_stops_gracefully(partial)
 
+    @tag("lengthy")
     def test_sigterm_that_is_ignored_during_start_up_is_handled_again(self):
         self.assert_stops_gracefully(lambda usual: SIG_IGN)
 

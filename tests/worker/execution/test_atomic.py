@@ -4,7 +4,7 @@ from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, transaction
-from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import LeaseLost, Queue, QueueError, Reject, Retry, Snooze, policy
 from django_nobroker.models import Job
@@ -55,6 +55,7 @@ class AtomicMixin(Quiet):
         self.assertEqual(work(make).succeeded, 1)
         self.assertEqual((states(job), groups()), (["done"], {"a"}))
 
+    @tag("lengthy")
     def test_unsuccessful_attempt_rolls_back_its_writes(self):
         for then, state, attempts in (
             ("fail", "ready", 1),

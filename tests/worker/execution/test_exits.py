@@ -19,6 +19,7 @@ async def leave_async(job):
 
 @tag("any-database")
 class ExitTests(Quiet, TestCase):
+    @tag("lengthy")
     def test_exit_with_zero_is_neither_retried_nor_done(self):
         for handler in (leave, leave_async, policy(atomic=True)(lambda job: leave(job))):
             for code in (0, None):

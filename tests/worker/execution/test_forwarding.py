@@ -218,6 +218,7 @@ class ForwardingTests(Quiet, TestCase):
                 run_due()
                 self.assertEqual(self.taken()[0].task.priority, priority)
 
+    @tag("lengthy")
     def test_system_checks_report_invalid_forwarding(self):
         for tasks, messages in (
             ({"default": "nosuch"}, ["nobroker.E026: .*'nosuch', which is not in TASKS"]),

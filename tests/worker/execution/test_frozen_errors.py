@@ -93,6 +93,7 @@ class FrozenErrorTests(Quiet, TransactionTestCase):
         handler = policy(dead_on=Declined, atomic=True)(lambda job: charge_slotted(job))
         self.assertEqual(self.outcome(handler), ("dead", "Slotted"))
 
+    @tag("lengthy")
     def test_handler_catches_it_around_a_checkpoint(self):
         for function in (in_step, in_call, in_loop):
 
@@ -104,6 +105,7 @@ class FrozenErrorTests(Quiet, TransactionTestCase):
             with self.subTest(function.__name__):
                 self.assertEqual(self.outcome(handler), ("done", ""))
 
+    @tag("lengthy")
     def test_async_handler_catches_it_around_a_checkpoint(self):
         for function in (in_async_step, in_async_call):
 

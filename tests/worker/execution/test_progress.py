@@ -106,6 +106,7 @@ class TransactionTests(ProgressCase):
 
         self.assertEqual(self.finish(handler).progress_note, "mailed")
 
+    @tag("lengthy")
     def test_loop_replaces_the_reports_made_in_its_chunks(self):
         def handler(job):
             with job.each(Group.objects.all(), name="groups") as groups:
@@ -251,6 +252,7 @@ class LockTests(ProgressCase):
         with project_default(REPEATABLE_READ[connection.vendor]):
             self.assertEqual(self.finish(handler).progress_note, "kept")
 
+    @tag("lengthy")
     def test_loop_over_an_iterator_can_report_and_extend_while_others_write(self):
         def handler(job):
             for group in Group.objects.order_by("pk").iterator(chunk_size=1):
@@ -262,6 +264,7 @@ class LockTests(ProgressCase):
         Group.objects.bulk_create(Group(name=name) for name in "abcd")
         self.assertEqual(self.finish(handler).progress_note, "d")
 
+    @tag("lengthy")
     def test_loop_over_an_iterator_learns_of_a_cancellation(self):
         reported = []
 

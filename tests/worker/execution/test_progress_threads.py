@@ -68,6 +68,7 @@ class ThreadTests(ProgressCase):
             job = self.finish(lambda job: self.assertEqual(elsewhere(report, job), 1))
         self.assertEqual((job.progress, job.progress_note), (1.0, "part 50"))
 
+    @tag("lengthy")
     def test_every_later_report_raises_once_a_thread_has_seen_the_cancellation(self):
         raised = []
 
@@ -85,6 +86,7 @@ class ThreadTests(ProgressCase):
             self.finish(handler, "cancelled")
         self.assertEqual(len(raised), 2)
 
+    @tag("lengthy")
     @override_settings(NOBROKER={"MAX_ATTEMPTS": 1, "VISIBILITY_TIMEOUT": 3600})
     @mock.patch.object(progress, "CHECK_EVERY", 0)
     @waits_for_worker
@@ -112,6 +114,7 @@ class ThreadTests(ProgressCase):
         with mock.patch.object(connections["default"], "get_new_connection", side_effect=refusal):
             job.set_progress(0.5, "refused")
 
+    @tag("lengthy")
     def test_refused_connection_of_a_library_does_not_fail_the_job(self):
         job = self.finish(lambda job: elsewhere(self.report_while_refused, job))
         self.assertEqual(job.progress_note, "refused")
@@ -161,6 +164,7 @@ class ThreadTests(ProgressCase):
         self.finish(handler, "cancelled")
         self.assertEqual(raised, [True])
 
+    @tag("lengthy")
     def test_connection_is_closed_if_the_lease_is_lost(self):
         def report(job):
             with self.assertRaises(LeaseLost):

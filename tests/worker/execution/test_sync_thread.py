@@ -116,6 +116,7 @@ class SyncThreadTests(Quiet, TransactionTestCase):
         self.assertIs(first_thread, second_thread)
         self.assertIsNot(first_connection, second_connection)
 
+    @tag("lengthy")
     def test_loop_may_begin_after_its_job(self):
         async def export(has_begun, jobs_have_ended):
             has_begun.set()
@@ -162,6 +163,7 @@ class SyncThreadTests(Quiet, TransactionTestCase):
                 loop.call_soon_threadsafe(loop.stop)
                 thread.join()
 
+    @tag("lengthy")
     def test_each_handler_is_warned_of_once(self):
         for handler in (count, exists):
             with self.assertLogs("django_nobroker", "WARNING") as logs:

@@ -66,6 +66,7 @@ class RunMixin(Quiet):
         self.assertEqual((result.status, result.attempts), (TaskResultStatus.FAILED, 2))
         self.assertEqual([error.exception_class for error in result.errors], [ValueError] * 2)
 
+    @tag("lengthy")
     def test_unserializable_result_kills_the_job_at_once(self):
         for kind in ("lambda", "nan", "set", "key", "bytes", "itself"):
             samples.return_what_json_cannot_hold.enqueue(kind)

@@ -97,6 +97,7 @@ class SaveTests(TestCase):
         end_attempt(bench.claimed_jobs, claimed)
         return bench.completer._due_at([Completion(claimed, error, seconds)])
 
+    @tag("lengthy")
     def test_success_in_a_backlog_waits_for_half_the_prefetch(self):
         self.assertEqual(self.interval(0.5), 0.25)
         self.assertEqual(self.interval(0.2), 0.1)
@@ -115,6 +116,7 @@ class SaveTests(TestCase):
             completer.run()
         self.assertEqual(completer._due_at([Completion(second, None, 0.01)]), 100.25)
 
+    @tag("lengthy")
     def test_nothing_waits_longer_up_to_the_default(self):
         for prefetch in (None, 0, 0.05, 0.1):
             self.assertEqual(self.interval(prefetch), 0, prefetch)

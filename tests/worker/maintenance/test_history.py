@@ -97,6 +97,7 @@ class HistoryTests(TestCase):
         self.clean_up()
         self.assertFalse(Job.objects.exists())
 
+    @tag("lengthy")
     @mock.patch.object(cleanups, "MANY_STEPS", 0)
     def test_job_that_was_backdated_is_deleted_with_its_steps_within_an_hour(self):
         Step.objects.create(job=add("default", 0), name="a", kind="step")

@@ -157,6 +157,7 @@ class RequestTests(TestCase):
         call_command("nobroker", "cancel", self.job.id, "--terminate", "--yes", stdout=StringIO())
         self.assertTrue(self.is_requested(self.job))
 
+    @tag("lengthy")
     def test_admin_offers_to_stop_a_cancelled_job_while_its_worker_is_busy(self):
         self.client.force_login(User.objects.create_superuser("ann"))
         Job.objects.all().cancel()
@@ -170,6 +171,7 @@ class RequestTests(TestCase):
         self.assertNotContains(response, stop)
         self.assertTrue(self.is_requested(self.job))
 
+    @tag("lengthy")
     def test_admin_offers_it_for_running_jobs_only(self):
         self.client.force_login(User.objects.create_superuser("ann"))
         for job, count in ((self.job, 1), (self.waiting, 0)):

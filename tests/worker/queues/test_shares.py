@@ -4,7 +4,7 @@ from collections import Counter, deque
 from itertools import pairwise
 
 from django.core.management import CommandError, call_command
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.values.queue_filter import split_weights
@@ -46,11 +46,13 @@ class Slot:
 
 
 class SharesTests(SimpleTestCase):
+    @tag("lengthy")
     def test_time_is_divided_by_the_weights_however_long_the_jobs_take(self):
         for urgent, low in ((0.002, 0.002), (0.01, 2), (2, 0.01), (1, 1)):
             with self.subTest(urgent=urgent, low=low):
                 self.assertAlmostEqual(Slot().run(200, urgent=urgent, low=low)["low"], 0.25, 1)
 
+    @tag("lengthy")
     def test_idle_queue_saves_nothing_up(self):
         for busy in ("urgent", "low"):
             slot = Slot()

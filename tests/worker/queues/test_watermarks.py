@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from django.db import connection
-from django.test import SimpleTestCase, TestCase
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import Queue, sql, transitions
 from django_nobroker.models import Job
@@ -60,6 +60,7 @@ class MarksTests(SimpleTestCase):
         marks.seen([lane()])
         self.assertEqual(marks[lane()], (NOON, 7))
 
+    @tag("lengthy")
     def test_number_of_watermarks_is_bounded(self):
         marks = Watermarks()
         for number in range(scans.MAX_LANES + 1):

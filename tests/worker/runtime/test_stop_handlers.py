@@ -7,7 +7,7 @@ from unittest import mock, skipIf
 
 from django.contrib.auth.models import Group
 from django.db import connections, transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.worker.run import Run
@@ -37,6 +37,7 @@ class StopHandlerTests(Quiet, TransactionTestCase):
             worker(run_job, handle_signals=True).run()
         self.assertEqual(states(job), ["done"])
 
+    @tag("lengthy")
     def test_closing_connections_does_not_roll_back_the_job(self):
         closed = threading.Event()
 

@@ -57,6 +57,7 @@ def read_only(writes):
 class RefusedTests(Quiet, TransactionTestCase):
     """The write of an outcome fails; the worker lives, and no job is lost."""
 
+    @tag("lengthy")
     def test_outcome_is_stored_after_an_outage(self):
         job = Queue().enqueue(1)
         with failing(OperationalError("gone away")) as left:
@@ -106,6 +107,7 @@ class RefusedTests(Quiet, TransactionTestCase):
         self.assertEqual(left, [])
         self.assertIn("could not be stored: OperationalError", fresh(job).last_error)
 
+    @tag("lengthy")
     @skipIf(IS_PLAIN, "the plain path knows no errors")
     def test_outcome_is_stored_after_the_disk_was_full(self):
         """A write that changes nothing needs no room, and is accepted all the while."""

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import Limit, Queue, Reject, Retry, Snooze, policy
 from django_nobroker.db.clock import Now
@@ -49,6 +49,7 @@ class GroupTests(Quiet, TestCase):
         for error in shapes(lambda: Snooze(900)):
             self.assert_ready(error, attempts=0, delay=900)
 
+    @tag("lengthy")
     def test_retries_choose_the_delay_despite_retry_on(self):
         for error in shapes(lambda: Retry(delay=900)):
             self.assert_ready(error, delay=900, retry_on=OSError)
@@ -71,11 +72,13 @@ class GroupTests(Quiet, TestCase):
 
         self.assert_ready(group(Unreadable()))
 
+    @tag("lengthy")
     def test_snooze_pauses_its_key(self):
         error = group(Snooze(900), Snooze(900, pause="erp"))
         self.run_job(error, gates={"limit": Limit(1, key="erp")})
         self.assertTrue(KeyControl.objects.filter(paused_until__gt=Now()).exists())
 
+    @tag("lengthy")
     def test_mixed_outcomes_are_an_ordinary_error(self):
         for error in (
             group(Snooze(900), Retry(delay=900)),
@@ -84,6 +87,7 @@ class GroupTests(Quiet, TestCase):
         ):
             self.assert_ready(error)
 
+    @tag("lengthy")
     def test_group_is_retried_if_each_member_would_run_again(self):
         for error in (
             group(Snooze(900), Retry(delay=900)),
@@ -97,6 +101,7 @@ class GroupTests(Quiet, TestCase):
             error = group(Snooze(900), OSError(), group(member))
             self.assert_dead(error, retry_on=OSError, dead_on=PermissionError)
 
+    @tag("lengthy")
     def test_retry_on_matches_if_it_matches_every_member(self):
         for error in shapes(ConnectionError):
             self.assert_ready(error, retry_on=OSError)
@@ -104,6 +109,7 @@ class GroupTests(Quiet, TestCase):
         self.assert_ready(mixed, retry_on=(OSError, KeyError))
         self.assert_dead(mixed, retry_on=OSError)
 
+    @tag("lengthy")
     def test_dead_on_matches_if_it_matches_every_member(self):
         for error in shapes(KeyError):
             self.assert_dead(error, dead_on=LookupError)
@@ -127,6 +133,7 @@ class GroupTests(Quiet, TestCase):
         self.assert_ready(group(KeyError()), retry_on=ExceptionGroup)
         self.assert_dead(group(KeyError()), dead_on=ExceptionGroup)
 
+    @tag("lengthy")
     def test_outcomes_yield_only_to_a_dead_on_that_names_groups(self):
         for outcome, attempts in ((Retry(delay=900), 1), (Snooze(900), 0)):
             self.assert_dead(group(outcome), dead_on=ExceptionGroup)

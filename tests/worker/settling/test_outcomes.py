@@ -1,6 +1,6 @@
 """What becomes of a job by the way its handler ends: inline and on threads, plain and async."""
 
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 
 from django_nobroker import BackoffPolicy, Queue, Reject, Retry, Snooze, policy
 from django_nobroker.models import Attempt, Job
@@ -50,6 +50,7 @@ class Outcomes(Quiet):
         self.assertEqual((job.leased_by, job.leased_at, job.lease_expires_at), ("", None, None))
         self.assertEqual(tuple(stats), (1, 0, 1, 0, 0))
 
+    @tag("lengthy")
     def test_each_failure_is_an_attempt_and_the_last_is_dead(self):
         for _ in range(3):
             bring_forward(self.job)
@@ -67,6 +68,7 @@ class Outcomes(Quiet):
             self.assertTrue(attempt.worker)
             self.assertLessEqual(attempt.started_at, attempt.ended_at)
 
+    @tag("lengthy")
     def test_requeued_job_gets_all_its_attempts_back(self):
         work(self.raising(Reject("not today")))
         self.assertEqual(self.queue.requeue_dead(), 1)
@@ -96,6 +98,7 @@ class Outcomes(Quiet):
         self.assertEqual((job.state, job.attempts, job.snoozes), ("ready", 0, 1))
         self.assertTrue(Job.objects.due().exists())
 
+    @tag("lengthy")
     def test_snoozing_never_kills_a_job(self):
         for _ in range(5):
             bring_forward(self.job)
@@ -103,6 +106,7 @@ class Outcomes(Quiet):
         job = fresh(self.job)
         self.assertEqual((job.state, job.attempts, job.snoozes), ("ready", 0, 5))
 
+    @tag("lengthy")
     def test_retry_sets_its_own_delay(self):
         work(self.raising(Retry("rate limit", delay=7200)))
         job = fresh(self.job)
@@ -110,6 +114,7 @@ class Outcomes(Quiet):
         self.assertGreater((job.available_at - self.due_at).total_seconds(), 7100)
         self.assertIn("rate limit", job.last_error)
 
+    @tag("lengthy")
     def test_immediate_retries_use_up_the_attempts(self):
         stats = work(self.raising(Retry(delay=0)))
         self.assertEqual((fresh(self.job).state, fresh(self.job).attempts), ("dead", 3))
@@ -119,10 +124,12 @@ class Outcomes(Quiet):
         work(self.raising(KeyError("x"), dead_on=LookupError))
         self.assertEqual(states(self.job), ["dead"])
 
+    @tag("lengthy")
     def test_error_outside_retry_on_kills_the_job(self):
         work(self.raising(KeyError("x"), retry_on=OSError))
         self.assertEqual(states(self.job), ["dead"])
 
+    @tag("lengthy")
     def test_error_in_retry_on_is_retried(self):
         work(self.raising(ConnectionError("x"), retry_on=OSError))
         self.assertEqual(states(self.job), ["ready"])
@@ -145,6 +152,7 @@ class Outcomes(Quiet):
         delay = fresh(self.job).available_at - self.due_at
         self.assertGreater(delay.total_seconds(), 7100)
 
+    @tag("lengthy")
     def test_success_clears_the_error_and_keeps_the_history(self):
         work(self.raising(ValueError("no luck")))
         bring_forward(self.job)
@@ -153,6 +161,7 @@ class Outcomes(Quiet):
         self.assertEqual((job.state, job.error_class, job.last_error), ("done", "", None))
         self.assertEqual((stats.succeeded, job.failed_attempts.count()), (1, 1))
 
+    @tag("lengthy")
     @override_settings(NOBROKER={**LATE_RETRIES, "KEEP_DONE": 0})
     def test_done_job_and_its_history_are_deleted_with_keep_done_zero(self):
         work(self.raising(ValueError("no luck")))

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from django.db import transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from django_nobroker import Job, Queue, Snooze, Unique, policy, transitions
 from django_nobroker.models import Attempt, Ticket
@@ -31,6 +31,7 @@ def end_itself_and_fail(job):
 
 
 class OwnEndCases(Quiet):
+    @tag("lengthy")
     def test_job_that_then_fails_is_an_ordinary_dead_letter(self):
         heard = []
 
@@ -61,6 +62,7 @@ class OwnEndCases(Quiet):
         work(handler)
         self.assertEqual((Job.objects.count(), Attempt.objects.count()), (0, 0))
 
+    @tag("lengthy")
     def test_atomic_job_whose_own_delete_is_rolled_back_is_retried(self):
         @policy(atomic=True)
         def handler(job):
@@ -80,12 +82,14 @@ class OwnEndCases(Quiet):
         work(handler)
         self.assertEqual(states(job), ["dead"])
 
+    @tag("lengthy")
     def test_job_that_then_returns_stays_ended_and_its_dependant_does_not_run(self):
         jobs = [Queue().enqueue(how, subject=how) for how in ("cancel", "delete")]
         jobs += [Queue().enqueue("ship", after=job) for job in jobs]
         work(end_itself)
         self.assertEqual(states(*jobs), ["cancelled", None, "cancelled", "cancelled"])
 
+    @tag("lengthy")
     def test_job_that_then_fails_frees_its_line_and_cancels_its_dependant(self):
         def handler(job):
             if job.payload in ENDINGS:
@@ -99,6 +103,7 @@ class OwnEndCases(Quiet):
                 work(handler)
                 self.assertEqual(states(first, *jobs), ["dead", "done", "cancelled"])
 
+    @tag("lengthy")
     def test_successor_keeps_the_keys_of_a_job_that_deleted_itself_and_failed(self):
         def enqueue(payload):
             unique = Unique(key="poll", until="finished")
@@ -150,6 +155,7 @@ class WorkerTests(OwnEndCases, TransactionTestCase):
         work(handler)
         self.assertEqual(states(job), ["cancelled"])
 
+    @tag("lengthy")
     def test_async_job_that_then_fails_is_dead(self):
         async def handler(job):
             await Job.objects.about(job.subject).acancel()

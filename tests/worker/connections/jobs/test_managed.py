@@ -97,6 +97,7 @@ class MessTests(Quiet, TransactionTestCase):
         work(handler)
         self.assertEqual(found[1], (ask("SHOW search_path"), ask("SELECT current_user")))
 
+    @tag("lengthy")
     def test_the_connection_is_kept_when_nothing_is_wrong(self):
         with opened() as found:
             Queue().enqueue_many(range(50))

@@ -104,11 +104,13 @@ class OtherBackendTests(Quiet, TransactionTestCase):
             with self.subTest(vendor):
                 self.assert_jobs_succeed(vendor=vendor)
 
+    @tag("lengthy")
     def test_unusual_driver(self):
         for driver in (DriverWithoutTruth, DriverWithoutSocket):
             with self.subTest(driver.__name__):
                 self.assert_jobs_succeed(driver_class=driver, is_usable=lambda self: True)
 
+    @tag("lengthy")
     def test_pool_option_of_another_backend(self):
         for pool in ("name", {"max_size": "auto"}, True):
             with self.subTest(pool):

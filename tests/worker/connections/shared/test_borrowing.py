@@ -78,6 +78,7 @@ class ExtraPlaceTests(SyncJobsTestCase):
             self.start("hold")
             self.assert_succeed(self.queue.enqueue("use_both"))
 
+    @tag("lengthy")
     def test_thread_of_a_job_that_holds_a_connection_does_not_wait(self):
         async def handler(job):
             await sync_to_async(execute)(SET_TENANT)
@@ -93,6 +94,7 @@ class ExtraPlaceTests(SyncJobsTestCase):
         self.handler.block = transaction.atomic
         self.check_log_leaves_its_place()
 
+    @tag("lengthy")
     def test_log_handler_leaves_a_session_that_a_receiver_has_changed(self):
         def set_up(**kwargs):
             if registry.is_managed_thread():
@@ -255,6 +257,7 @@ class RememberTests(SyncJobsTestCase):
             self.start("remember")
             self.assert_succeed(self.queue.enqueue("look_sync"))
 
+    @tag("lengthy")
     def test_job_keeps_the_connection_that_it_had(self):
         def remember(job):
             self.look_sync(job)
