@@ -302,7 +302,7 @@ class TenantTests(Quiet, TestCase):
             '{"tenant":"ACME"}',
             '{"tenant":"acme "}',
             '{"tenant":70}',
-            '{"tenant":["7"]}',
+            '{"tenant":["7","8"]}',
             '{"org":"acme"}',
             '{"tenant":"globex","request":{"tenant":"acme"}}',
             '{"tenant":"acme"',

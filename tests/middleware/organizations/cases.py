@@ -6,7 +6,7 @@ from django.db import connection
 from django.test import override_settings
 from django_multitenant.utils import set_current_tenant
 
-from django_nobroker import forget_tenant
+from django_nobroker import Job, QueueError, forget_tenant
 from django_nobroker.middleware import DjangoMultitenantMiddleware
 from django_nobroker.testing import run_due
 from tests.support.statements import execute
@@ -79,6 +79,19 @@ class OrganizationCases(TenantCases, TestCase):
             self.assertEqual(forget_tenant(7), (0, {}))
             work()
         self.assertEqual(seen, [("both", "acme globex"), ("one", "globex")])
+
+    def test_job_of_a_row_that_was_just_deleted_does_not_run(self):
+        with selected(Organization(pk=None)):
+            result = plain.enqueue("job")
+        work()
+        self.assertEqual(seen, [])
+        self.assertIn("is deleted", Job.objects.get(pk=result.id).last_error)
+
+    def test_list_of_one_tenant_is_forgotten_by_its_key(self):
+        with selected([Organization(pk=7)]):
+            plain.enqueue("job")
+        self.assertRaisesRegex(QueueError, "primary key, not 'acme'", forget_tenant, "acme")
+        self.assertEqual(forget_tenant("07")[0], 1)
 
     def test_row_is_read_from_the_primary(self):
         with self.select("acme"):
