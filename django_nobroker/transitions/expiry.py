@@ -27,7 +27,7 @@ from ..values.failures import Failure
 from . import endings, settle
 from .conflicts import retry_on_conflict
 from .gates import inbox
-from .gates.followers import HAS_SURVIVOR
+from .gates.followers import has_survivor
 from .moves import EXPIRE, EXPIRED
 
 # No index has expires_at, so a sweep reads only this many jobs from the head of a lane.
@@ -90,7 +90,7 @@ def skip_expiring(alias: str, claim: sql.ClaimQuery) -> sql.ClaimQuery:
 
 def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:
     """Cancel the expired jobs at the head of a lane; return how many."""
-    expired = _expired(default, 0.0) & ~Q(HAS_SURVIVOR)
+    expired = _expired(default, 0.0) & ~has_survivor()
     rows = lane.jobs(alias).annotate(is_expired=expired)
     found = rows.values_list("pk", "gated", "is_expired")[:CHUNK]
     gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}
