@@ -23,15 +23,17 @@ from ..db.clock import Ahead
 from ..exceptions import JobExpired, SerializationError, UnknownTask
 from ..models import Job, State
 from ..values import metadata
+from ..values.chunks import chunked
 from ..values.failures import Failure
 from . import endings, settle
 from .conflicts import retry_on_conflict
-from .gates import inbox
-from .gates.followers import has_survivor
+from .gates import followers, inbox
 from .moves import EXPIRE, EXPIRED
 
 # No index has expires_at, so a sweep reads only this many jobs from the head of a lane.
 CHUNK = 500
+# The most followers that one claim cancels, because its other leases aren't renewed meanwhile.
+MOST_FOLLOWERS = 10 * CHUNK
 # Seconds that are enough to lease a job and start it.
 MARGIN = 0.25
 # The error_class of a job whose function was never called.
@@ -69,11 +71,25 @@ def _first_due(job: Job) -> datetime:
     return job.created_at
 
 
-def cancel_leased(alias: str, expired: Sequence[Job]) -> None:
+def cancel_leased(alias: str, expired: Sequence[Job], default: float | datetime | None) -> None:
     """Cancel jobs that had expired when they were leased."""
+    if default is not None:
+        _cancel_followers(alias, [job for job in expired if job.gated], default)
     outcomes = [settle.Settlement(job, EXPIRE) for job in expired]
     retry_on_conflict(alias, lambda: settle.apply(alias, outcomes))
     _log(len(expired), expired[0].queue)
+
+
+def _cancel_followers(alias: str, survivors: Sequence[Job], default: float | datetime) -> None:
+    """Cancel the followers that have expired too. Otherwise, each would take a claim of its own."""
+    if not survivors:
+        return
+    if (following := followers.of_survivors(alias, [job.id for job in survivors])) is None:
+        return
+    expired = _expired(default, 0.0, is_blocked=True)
+    ids = following.filter(expired).order_by("pk").values_list("pk", flat=True)[:MOST_FOLLOWERS]
+    for chunk in chunked(list(ids), CHUNK):
+        _cancel(alias, survivors[0].queue, dict.fromkeys(chunk, True), expired)
 
 
 def skip_expiring(alias: str, claim: sql.ClaimQuery) -> sql.ClaimQuery:
@@ -90,12 +106,15 @@ def skip_expiring(alias: str, claim: sql.ClaimQuery) -> sql.ClaimQuery:
 
 def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -> int:
     """Cancel the expired jobs at the head of a lane; return how many."""
-    expired = _expired(default, 0.0) & ~has_survivor()
+    expired = _expired(default, 0.0) & ~followers.has_survivor()
     rows = lane.jobs(alias).annotate(is_expired=expired)
     found = rows.values_list("pk", "gated", "is_expired")[:CHUNK]
     gated = {pk: is_gated for pk, is_gated, is_expired in found if is_expired}
-    if not (ids := list(gated)):
-        return 0
+    return _cancel(alias, lane.queue, gated, expired) if gated else 0
+
+
+def _cancel(alias: str, queue: str, gated: inbox.Gated, expired: Q) -> int:
+    ids = list(gated)
     jobs = Job.objects.using(alias).filter(expired, state=State.READY)
     dialect = sql.dialect(connections[alias])
     cancel = partial(inbox.operate, alias, gated, partial(endings.cancel, jobs, **EXPIRED))
@@ -104,11 +123,11 @@ def sweep(alias: str, lane: sql.Lane, default: float | datetime | None = None) -
         lambda: dialect.change_locked(jobs, ids, cancel, skip_locked=True, reads_other_jobs=False),
     )
     if count:
-        _log(count, lane.queue)
+        _log(count, queue)
     return count
 
 
-def _expired(default: float | datetime | None, within: float) -> Q:
+def _expired(default: float | datetime | None, within: float, *, is_blocked: bool = False) -> Q:
     """Return the condition for ready jobs that have expired, or will within some seconds."""
     late = Q(expires_at__lte=Ahead(within))
     if isinstance(default, datetime):
@@ -116,7 +135,8 @@ def _expired(default: float | datetime | None, within: float) -> Q:
     elif default is not None:
         # A job that has waited at its gates may have expired too, which its lease then finds.
         due = Ahead(within - default)
-        late |= Q(created_at__lte=due, available_at__lte=due, expires_at=None, task="")
+        available = Ahead(inbox.blocked_delay(within - default)) if is_blocked else due
+        late |= Q(created_at__lte=due, available_at__lte=available, expires_at=None, task="")
     return late & NOT_STARTED
 
 
