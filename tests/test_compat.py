@@ -80,6 +80,29 @@ class OnCommitTests(TestCase):
         self.assertFalse(compat.is_pending_on_commit(connection, print))
 
 
+class CallbackInTestCaseTests(TestCase):
+    def test_new_callbacks_run_once_and_earlier_ones_keep_waiting(self):
+        connection = connections["default"]
+        ran = []
+        with self.captureOnCommitCallbacks() as waiting:
+            transaction.on_commit(print)
+            with compat.setting_aside_callbacks(connection):
+                with transaction.atomic():
+                    transaction.on_commit(lambda: ran.append(connection.in_atomic_block))
+                    compat.run_callbacks_in_test_case(connection)
+                    self.assertEqual((ran, compat.depth_in_test_case(connection)), ([], 1))
+                compat.run_callbacks_in_test_case(connection)
+                compat.run_callbacks_in_test_case(connection)
+        self.assertEqual((ran, waiting), ([True], [print]))
+
+
+class SpelledOutTests(SimpleTestCase):
+    def test_only_a_database_default_is_replaced(self):
+        default = Job._meta.get_field("created_at").db_default
+        self.assertEqual(compat.spelled_out(Job().created_at), default)
+        self.assertEqual(compat.spelled_out(7), 7)
+
+
 @tag("driver")
 class DriverTests(SimpleTestCase):
     @skipUnless(connection.vendor == "postgresql", "Only PostgreSQL has pools.")
