@@ -16,7 +16,7 @@ from django.test import SimpleTestCase, tag
 from tests.support.processes import alone, environment, finish, spawn
 
 from .pages import PROGRAMS, TUTORIAL, listed, page, pages
-from .play import ALTERNATIVE, FLAGS, PYTEST, SHOWN_ONLY
+from .play import ALTERNATIVE, FLAGS, PROJECT, PYTEST, SHOWN_ONLY
 
 PRINT_MAIL = """
 if "MAILERS" not in globals():
@@ -102,7 +102,7 @@ def additions():
         block
         for guide in guides()
         for block in guide.of("python")
-        if not {ALTERNATIVE, PYTEST, SHOWN_ONLY} & {*block.marks}
+        if not {ALTERNATIVE, PROJECT, PYTEST, SHOWN_ONLY} & {*block.marks}
     ]
 
 
