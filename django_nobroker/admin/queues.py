@@ -18,7 +18,7 @@ from .. import conf, transitions
 from ..exceptions import QueueError
 from ..models import KEY_LENGTH, QueueControl
 from ..reports import formatting
-from . import control_forms, databases, staleness
+from . import databases, staleness
 from .activity import journal
 from .base import BaseAdmin, choose_again
 
@@ -101,6 +101,8 @@ class QueueControlAdmin(BaseAdmin):
         self, request: HttpRequest, object_id: str, apply: Callable[[HttpRequest, str], str]
     ) -> HttpResponse:
         """Change a queue and log that. Then redirect to the page that the button was on."""
+        from . import control_forms
+
         self.check_access(request, "pause_queue")
         name, alias = self._named(object_id), databases.current()
         with control_forms.reporting_refusals(request):
@@ -115,6 +117,8 @@ class QueueControlAdmin(BaseAdmin):
 
 def _pause(request: HttpRequest, name: str) -> str:
     """Tell the user the result. Return what was done, for the log, or "" if nothing was."""
+    from . import control_forms
+
     alias, asked = databases.current(), control_forms.pause(request)
     was_endless = QueueControl.objects.using(alias).filter(queue=name, paused_until=None)
     if asked.seconds is None and was_endless.exists():
