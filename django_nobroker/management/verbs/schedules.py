@@ -69,4 +69,7 @@ class Command(Verb):
 
 def display(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells that differ from the JSON output."""
-    return {"last_state": row["last_status"]}
+    cells = {"last_state": row["last_status"]}
+    if row["is_finished"]:
+        cells["next_at"] = "finished"
+    return cells
