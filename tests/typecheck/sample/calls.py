@@ -165,6 +165,7 @@ def select_jobs() -> None:
 def everyday_calls(user: User, job: Job) -> None:
     schedule("digest:1", send_welcome, args=[1], cron="0 7 * * *", timezone="Europe/Berlin")
     schedule("sync", queue="sync", payload={"all": True}, every=timedelta(hours=1))
+    schedule("plan:1", send_welcome, every="1 month", start=timezone.now(), end=None, catch_up=60)
     assert_type(unschedule("sync"), bool)
     schedule("digest:2", send_welcome, args=[2], every=60, subject=user)
     assert_type(forget(user), tuple[int, dict[str, int]])
