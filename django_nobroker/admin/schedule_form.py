@@ -287,7 +287,8 @@ class ScheduleForm(_Form):
         if self.errors:
             return {}
         bounds = {name: given[name] for name in BOUNDS}
-        times = Times(self.interval, given["cron"], given["timezone"], **bounds)
+        zone = given.get("timezone", self.stored_times.timezone)
+        times = Times(self.interval, given["cron"], zone, **bounds)
         overlap = {"overlap": True} if times.catch_up else {}
         return {"interval": None, **times.columns, **overlap}
 

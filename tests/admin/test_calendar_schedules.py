@@ -79,9 +79,9 @@ class FormTests(CalendarPageTestCase):
         self.assertFalse(LogEntry.objects.exists())
 
     def test_subclass_without_the_fields_keeps_their_values(self):
-        put(end=at(9, 1), catch_up=YEAR)
+        put(end=at(9, 1), catch_up=YEAR, timezone="Asia/Tokyo")
         before = Schedule.objects.get().times
-        fields = [(None, {"fields": [*filled(), "overlap"]})]
+        fields = [(None, {"fields": [name for name in filled() if name != "timezone"]})]
         with mock.patch.object(ScheduleAdmin, "fieldsets", fields):
             self.client.post(page("sync"), filled(every="1", priority="5"))
         stored = Schedule.objects.get()
