@@ -329,10 +329,11 @@ class TruthTests(Case):
         cells = [exporting._cell(cell) for cell in ("5.0; +http", "5.0;+1", "5.0; =1")]
         self.assertEqual(cells, ["5.0; +http", "5.0;'+1", "5.0;' =1"])
 
-    def test_both_runs_of_a_schedule_are_in_its_time_zone(self):
+    def test_all_runs_of_a_schedule_are_in_its_time_zone(self):
         schedule("report", add, args=[1, 2], cron="0 7 * * *", timezone="Asia/Tokyo")
         periodic.run_now("default", "report")
-        self.assertContains(self.client.get(SCHEDULE), " JST<", count=2)
+        # The last run, the next and four later ones.
+        self.assertContains(self.client.get(SCHEDULE), " JST<", count=6)
 
     def test_schedule_name_that_no_url_can_have_is_refused(self):
         with self.assertRaisesMessage(QueueError, "no URL can contain it"):
