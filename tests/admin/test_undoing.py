@@ -37,6 +37,7 @@ class UndoTests(Quiet, PageTestCase):
         data = {"action": "retry", "index": 0, "select_across": 1, "_selected_action": 1}
         return self.client.post(JOBS, data)
 
+    @tag("lengthy")
     def test_list_puts_scheduled_jobs_back_and_says_so(self):
         self.cancelled()
         self.cancelled(limit=Limit(9, key="a"))
@@ -63,7 +64,7 @@ class UndoTests(Quiet, PageTestCase):
         self.confirm(self.press(page, "Resume"))
         self.assertEqual(self.days(), [30, 40])
 
-    @tag("lengthy")
+    @tag("dialect", "lengthy")
     def test_job_that_was_cancelled_by_its_parent_keeps_its_time(self):
         parent = Queue().enqueue(1)
         Queue().enqueue(2, delay=30 * DAY, after=parent)

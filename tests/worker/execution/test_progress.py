@@ -31,6 +31,7 @@ from tests.support.work import eventually
 TAGS = ["locks"]
 
 
+@tag("dialect")
 class TransactionTests(ProgressCase):
     def report_and_watch(self, job):
         for fraction in (0.25, 0.5):
@@ -105,6 +106,7 @@ class TransactionTests(ProgressCase):
 
         self.assertEqual(self.finish(handler).progress_note, "mailed")
 
+    @tag("lengthy")
     def test_loop_replaces_the_reports_made_in_its_chunks(self):
         def handler(job):
             with job.each(Group.objects.all(), name="groups") as groups:
@@ -213,6 +215,7 @@ class CopyTests(ProgressCase):
         self.assertEqual(Group.objects.count(), 1)
 
 
+@tag("dialect")
 class LockTests(ProgressCase):
     @not_on_citus("a session's lock timeout doesn't reach the jobs' node")
     def test_lock_timeout_does_not_fail_the_job(self):
@@ -249,6 +252,7 @@ class LockTests(ProgressCase):
         with project_default(REPEATABLE_READ[connection.vendor]):
             self.assertEqual(self.finish(handler).progress_note, "kept")
 
+    @tag("lengthy")
     def test_loop_over_an_iterator_can_report_and_extend_while_others_write(self):
         def handler(job):
             for group in Group.objects.order_by("pk").iterator(chunk_size=1):
@@ -260,6 +264,7 @@ class LockTests(ProgressCase):
         Group.objects.bulk_create(Group(name=name) for name in "abcd")
         self.assertEqual(self.finish(handler).progress_note, "d")
 
+    @tag("lengthy")
     def test_loop_over_an_iterator_learns_of_a_cancellation(self):
         reported = []
 
@@ -275,6 +280,7 @@ class LockTests(ProgressCase):
 
 
 @needs_own_sql
+@tag("dialect")
 class CharacterSetTests(ProgressCase):
     def setUp(self):
         super().setUp()

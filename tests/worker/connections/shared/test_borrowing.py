@@ -9,6 +9,7 @@ from unittest import mock
 from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
+from django.test import tag
 
 from django_nobroker import Job, task
 from django_nobroker.exceptions import Terminated
@@ -77,6 +78,7 @@ class ExtraPlaceTests(SyncJobsTestCase):
             self.start("hold")
             self.assert_succeed(self.queue.enqueue("use_both"))
 
+    @tag("lengthy")
     def test_thread_of_a_job_that_holds_a_connection_does_not_wait(self):
         async def handler(job):
             await sync_to_async(execute)(SET_TENANT)
@@ -92,6 +94,7 @@ class ExtraPlaceTests(SyncJobsTestCase):
         self.handler.block = transaction.atomic
         self.check_log_leaves_its_place()
 
+    @tag("lengthy")
     def test_log_handler_leaves_a_session_that_a_receiver_has_changed(self):
         def set_up(**kwargs):
             if registry.is_managed_thread():
@@ -183,6 +186,7 @@ class UrgencyTests(SyncJobsTestCase):
             eventually(lambda: is_cleaning.is_set() and len(self.line()) == 2)
             self.assertEqual(self.line(), [urgent, other])
 
+    @tag("dialect")
     def test_thread_outside_an_attempt_is_not_urgent(self):
         with self.working():
             self.start("hold")
@@ -253,6 +257,7 @@ class RememberTests(SyncJobsTestCase):
             self.start("remember")
             self.assert_succeed(self.queue.enqueue("look_sync"))
 
+    @tag("lengthy")
     def test_job_keeps_the_connection_that_it_had(self):
         def remember(job):
             self.look_sync(job)
