@@ -3,7 +3,8 @@
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
-from django.db.models import Value
+from django.db.models import DateTimeField, Value
+from django.db.models.functions import Cast
 from django.test import TestCase
 
 from django_nobroker.models import Schedule, schedules
@@ -23,7 +24,7 @@ class CalendarTestCase(TestCase):
 
     def setUp(self):
         self.now = at(1, 1)
-        self.enterContext(mock.patch.object(schedules, "Now", lambda: Value(self.now)))
+        self.enterContext(mock.patch.object(schedules, "Now", self.now_in_sql))
         self.enterContext(
             mock.patch.object(schedule_changes, "database_time", lambda alias: self.now)
         )
@@ -33,6 +34,10 @@ class CalendarTestCase(TestCase):
                 schedule_changes, "_planned", lambda now, **columns: planned(self.now, **columns)
             )
         )
+
+    def now_in_sql(self):
+        # MySQL returns a bare parameter as text.
+        return Cast(Value(self.now), DateTimeField())
 
     def take(self, now):
         """Return the slots that a worker enqueues at a time. Their jobs stay unfinished."""
