@@ -1,10 +1,12 @@
 """A key with a credential is stored as it is, and masked wherever it is shown."""
 
+import json
 import re
 
 from django.apps import apps
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
+from django.db.models import QuerySet
 from django.db.models.signals import post_migrate
 from django.test import TestCase, tag
 from django.urls import reverse
@@ -132,6 +134,12 @@ class DeletedJobsTests(TestCase):
         KeyControl.objects.update(override=2)
         config = apps.get_app_config("nobroker")
         post_migrate.send(config, app_config=config, using="default", plan=[], verbosity=0)
+        self.assert_stays_masked()
+
+    def test_unknown_task_stores_only_its_named_secrets(self):
+        payload = {"args": ["db:scott"], "kwargs": {"password": SECRET}}
+        QuerySet.update(Job.objects.all(), task="absent.sync", payload_text=json.dumps(payload))
+        transitions.resize_key("default", self.KEY, 2)
         self.assert_stays_masked()
 
     def test_old_link_to_an_unused_key_does_not_unmask_it(self):

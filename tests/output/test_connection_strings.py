@@ -95,6 +95,34 @@ class TextTests(SimpleTestCase):
         ):
             self.assertFalse(JobTexts(unsaved(payload)).repeats_secret)
 
+    def test_payload_that_repeats_a_link_stays_editable(self):
+        for link in (
+            "https://example.com/login?token=JQXZJQXZ1234",
+            "https://example.com/login?token=JQXZJQXZ1234&next=/home",
+            f"https://example.com/reset/MQ/cgk2ab-{'0123456789abcdef' * 2}/",
+        ):
+            texts = JobTexts(unsaved({"magic_link": link, "body": f"Click {link}"}))
+            self.assertFalse(texts.repeats_secret)
+            self.assertNotRegex(texts.editable_payload, "JQXZ|abcdef")
+
+    def test_password_that_contains_a_pattern_is_masked_whole(self):
+        password = "JQXZJQ&pwd=ZXQJZX"
+        self.assertNotRegex("".join(self.outputs(f"scott/{password}@prod", password)), LEAK)
+
+    def test_ordinary_values_of_a_result_stay_readable(self):
+        for masked in (
+            {"password_changed_at": "warehouse"},
+            {"token_owner": "warehouse"},
+            {"credentials": {"user": "warehouse", "password": PASSWORD}},
+            {"tokens": {"model": "warehouse"}},
+        ):
+            shown = JobTexts(unsaved(1)).mask({**masked, "table": "warehouse.orders"})
+            self.assertEqual(shown["table"], "warehouse.orders")
+
+    def test_any_secret_of_a_result_widens_a_mask(self):
+        shown = JobTexts(unsaved(1)).mask({"password_of_db": PASSWORD, "dsn": DSN})
+        self.assertNotRegex(str(shown), LEAK)
+
     def test_every_character_in_every_form_of_a_key_is_masked(self):
         chance = random.Random(SEED)
         # The last form is too long for a key, and is cut inside the password.
@@ -175,6 +203,22 @@ class SiteTests(Quiet, TestCase):
         page = self.client.get(JOBS).text.replace("<wbr>", "")
         self.assertIn(f"db:scott/{MASK}@prod", page)
         self.assert_no_leak(page)
+
+    def test_list_shows_the_keys_of_many_large_payloads(self):
+        for dsn in [f"scott/{PASSWORD}@prod", *(f"shop-{number}" for number in range(13))] * 2:
+            self.enqueue(dsn, PASSWORD, text="x" * 700_000)
+        admit()
+        page = self.client.get(JOBS).text.replace("<wbr>", "")
+        self.assertEqual(len({*re.findall(r"“db:shop-\d+”", page)}), 13)
+        self.assertIn(f"db:scott/{MASK}@prod", page)
+        self.assert_no_leak(page)
+
+    def test_list_masks_a_key_whose_password_is_named_only_in_a_long_string(self):
+        script = f"password='{PASSWORD}' {'x ' * 20_000}"
+        for _ in range(2):
+            self.enqueue(f"scott/{PASSWORD}@prod", "", script=script)
+        admit()
+        self.assert_no_leak(self.client.get(JOBS).text.replace("<wbr>", ""))
 
     @tag("lengthy")
     def test_stored_error_of_a_job_with_a_large_payload_has_no_tail(self):

@@ -70,8 +70,6 @@ def summarized(jobs: Any, *, with_secrets: bool = False, all_names: bool = False
         large = {}
         for job in chunk:
             is_needed = (not with_secrets and _has_text(job)) or _may_name_secret(job)
-            # The key at which it waits may repeat a secret too.
-            is_needed = is_needed or job.is_blocked
             if job.small_payload is None and is_needed and job.payload_bytes <= budget:
                 budget -= job.payload_bytes
                 large[job.pk] = job
