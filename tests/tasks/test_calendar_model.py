@@ -108,7 +108,7 @@ class Model:
 
     def change(self):
         owed = self.owed()
-        before = (self.number, self.zone, self.start, self.end)
+        before = (self.number, self.start)
         if self.random.random() < 0.4:
             self.choose_rhythm()
         else:
@@ -116,10 +116,10 @@ class Model:
             soon = self.test.now + self.random.uniform(-2, 6) * self.length
             self.end = self.random.choice([None, next(self.slots_after(soon))])
         self.put()
-        if before != (self.number, self.zone, self.start, self.end):
-            self.settled = owed[0] - SECOND if owed and self.catch_up else self.test.now
-            if next(self.slots_after(self.settled), None) is None:
-                self.settled = self.test.now
+        keeps_slots = self.catch_up or before == (self.number, self.start)
+        self.settled = owed[0] - SECOND if owed and keeps_slots else self.test.now
+        if next(self.slots_after(self.settled), None) is None:
+            self.settled = self.test.now
 
     def play(self, steps):
         actions = [self.reach_next_slot, self.outage, self.work, self.change] * 3
