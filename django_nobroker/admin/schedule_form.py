@@ -67,6 +67,7 @@ class ScheduleForm(_Form):
     )
     every = forms.IntegerField(
         label=gettext_lazy("Interval"),
+        help_text=gettext_lazy("In seconds, unless the periodic job has another unit."),
         required=False,
         min_value=1,
         max_value=MOST_SECONDS,
@@ -127,13 +128,13 @@ class ScheduleForm(_Form):
         # The columns that a task can supply, resolved from the task and the form.
         self.terms: Columns = {}
         self.inherits: str | None = None
-        # The interval with its unit.
-        self.interval: int | str | None = None
         # Shown after saving.
         self.warnings: list[str] = []
         self.original = self.instance.payload_text if self.instance.pk else "null"
         # Read here, because validation changes the instance.
         self.stored_times = self.instance.times if self.instance.pk else Times()
+        # The interval with its unit. A subclass may make it read-only.
+        self.interval = self.stored_times.every
         self._name_time_zone()
         if self.instance.pk:
             self._show_times()
@@ -263,7 +264,8 @@ class ScheduleForm(_Form):
     def _is_posted(self, name: str) -> bool:
         if name not in self.fields:
             return False
-        return not self.fields[name].widget.value_omitted_from_data(self.data, self.files, name)
+        widget = self.fields[name].widget
+        return not widget.value_omitted_from_data(self.data, self.files, self.add_prefix(name))
 
     def _clean_interval(self, given: dict[str, Any]) -> None:
         """Check the interval, and add its unit to it."""

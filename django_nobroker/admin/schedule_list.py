@@ -10,6 +10,7 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 from django.utils.html import format_html
+from django.utils.text import Truncator
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -122,7 +123,7 @@ class ScheduleList(BaseAdmin):
         owner = texts.metadata
         if isinstance(owner, dict):
             owner = ", ".join(f"{key}: {value}" for key, value in owner.items())
-        return cells.labelled(_("owner"), texts.text(str(owner)) or "–")
+        return cells.labelled(_("owner"), Truncator(texts.text(str(owner))).chars(80) or "–")
 
     @admin.display(description=gettext_lazy("schedule"))
     def when(self, schedule: Schedule) -> str:

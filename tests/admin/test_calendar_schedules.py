@@ -87,6 +87,16 @@ class FormTests(CalendarPageTestCase):
         stored = Schedule.objects.get()
         self.assertEqual((stored.priority, stored.times), (5, before))
 
+    def test_subclass_with_a_read_only_interval_keeps_it(self):
+        schedule("sync", queue="sync", every=600)
+
+        def with_every(*args, own=ScheduleAdmin.get_readonly_fields):
+            return [*own(*args), "every"]
+
+        with mock.patch.object(ScheduleAdmin, "get_readonly_fields", with_every):
+            self.client.post(page("sync"), filled(priority="5"))
+        self.assertEqual(Schedule.objects.values_list("priority", "every").get(), (5, 600))
+
     def test_cleared_bounds_leave_a_schedule_that_older_workers_run(self):
         put(catch_up=YEAR)
         self.client.post(page("sync"), filled(unit="", start_0="", start_1="", catch_up=""))
