@@ -103,7 +103,7 @@ class SpelledOutTests(SimpleTestCase):
         self.assertEqual(compat.spelled_out(7), 7)
 
 
-@tag("driver")
+@tag("dialect", "driver")
 class DriverTests(SimpleTestCase):
     @skipUnless(connection.vendor == "postgresql", "Only PostgreSQL has pools.")
     def test_detach_pools_empties_the_registry(self):

@@ -82,6 +82,7 @@ class CustomerTests(PageTestCase):
             self.assertContains(question, "Check these examples")
             self.assertNotContains(question, "hunter2")
 
+    @tag("dialect")
     def test_search_that_mysql_gives_up_on_selects_nothing(self):
         if connection.vendor != "mysql" or connection.mysql_is_mariadb:
             self.skipTest("only MySQL limits the time of a pattern")

@@ -4,7 +4,7 @@ import logging
 from unittest import mock, skipUnless
 
 from django.db import OperationalError, connection, connections
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import Queue
 from django_nobroker.celery.connections import checked_at_first_use, retrying
@@ -20,6 +20,7 @@ def tenant():
 
 
 @skipUnless(HAS_POOL, "needs Django's pool")
+@tag("locks")
 class PoolTests(Quiet, TransactionTestCase):
     def setUp(self):
         super().setUp()

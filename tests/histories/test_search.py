@@ -63,7 +63,8 @@ class SearchTests(HistoryTestCase):
 
 
 def add_test(start):
-    @tag("exhaustive", "locks")
+    # With the tag `locks`, CI would leave out the seeds of SQLite.
+    @tag("exhaustive", *([] if connection.vendor == "sqlite" else ["locks"]))
     def test(self):
         self.search(self.seeds[start : start + SEEDS_PER_TEST])
 

@@ -55,6 +55,7 @@ class AsyncTests(Quiet, TransactionTestCase):
                 self.assertFalse(Group.objects.filter(name="left over").exists())
 
 
+@tag("locks")
 class KilledTests(Quiet, TransactionTestCase):
     """Connections that the server ends between two jobs."""
 
