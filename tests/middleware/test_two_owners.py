@@ -14,12 +14,11 @@ from django.test import TestCase, tag
 from django_nobroker import Job, Queue, QueueError, Unique, schedule, send, unschedule
 from django_nobroker.testing import advance, run_due
 from django_nobroker.transitions import periodic
-from tests.support import IS_FULL
 from tests.support.owners import Middleware, caller, current, in_production, using
 from tests.support.rows import SELDOM
 from tests.support.work import Quiet
 
-SEEDS = int(os.environ.get("OWNERS_SEEDS", 3 if IS_FULL else 1))
+SEEDS = int(os.environ.get("OWNERS_SEEDS", 3))
 OWNERS = ("acme", "globex")
 NAMES = ("a", "b")
 HOUR = 3600
