@@ -68,7 +68,9 @@ class EscapedWriteTests(Quiet, TransactionTestCase):
             write()
             transaction.on_commit(fail)
 
-        self.assert_retried(self.run_job(lambda job: job.step("book", book)))
+        # A second attempt would succeed, and a slow worker could still get to it.
+        handler = policy(backoff=[3600])(lambda job: job.step("book", book))
+        self.assert_retried(self.run_job(handler))
 
     def test_job_without_a_transaction_is_retried(self):
         self.assert_retried(self.run_job(lambda job: (job.step("other", int), write(), fail())))
