@@ -12,6 +12,7 @@ from django.test import TestCase, override_settings, tag
 
 from django_nobroker import Job, Queue, policy
 from django_nobroker.db.clock import Ahead, Now
+from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import health
 from django_nobroker.tasks import SUPPORTED
 from tests.support.rows import HOUR, alter
@@ -56,6 +57,7 @@ class LongRunTests(TestCase):
     def test_no_warning_after_progress_or_without_a_lease(self):
         for column in ("leased_at", "progress_at"):
             self.assertEqual(self.warnings(**{column: Now()}), "")
+        WorkerProcess.objects.create(identity="other", queues="*")
         self.assertEqual(self.warnings(lease_expires_at=Ahead(-1)), "")
 
     def test_no_warning_with_a_time_limit_or_without_max_wait(self):

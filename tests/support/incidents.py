@@ -140,6 +140,24 @@ class Scenes:
         enqueue()
         expire(*Queue(QUEUE).lease(3))
 
+    def awaiting_recovery(self):
+        WorkerProcess.objects.all().delete()
+        enqueue(1)
+        Queue(QUEUE).lease_one()
+        Job.objects.update(lease_expires_at=Ahead(-1))
+
+    def offline_before_expiry(self):
+        self.awaiting_recovery()
+        Job.objects.update(lease_expires_at=Ahead(HOUR))
+        WorkerProcess.objects.create(
+            identity="secret-worker", queues="*", heartbeat_at=Ahead(-HOUR)
+        )
+
+    def own_consumer(self):
+        self.offline_before_expiry()
+        WorkerProcess.objects.update(queues="other")
+        WorkerProcess.objects.create(identity="secret-online", queues="other")
+
     def dead_blocker(self):
         first, *_others = enqueue(ordered=KEY)
         run_round("default")
@@ -190,7 +208,7 @@ class Scenes:
         # Only the schedule's name is secret, because the dead letter is a finding of its own.
         job = Queue().enqueue(1, subject="nobroker.schedule:secret-schedule")
         alter(job, state="dead", finished_at=Now())
-        times = {"next_at": Ahead(HOUR), "last_at": Ahead(-HOUR)}
+        times = {"next_at": Ahead(2 * HOUR), "last_at": Ahead(-HOUR)}
         schedule(last_job=job.pk, from_settings=True, **times)
 
     def expiring_task(self):

@@ -412,6 +412,20 @@ class Kind(Enum):
         ),
         Display(_("Waiting"), _WAITING, _("No worker is online for this queue.")),
     )
+    AWAITING_RECOVERY = _warning(
+        "queue",
+        _(
+            "Running jobs in %(names)s have lost their worker, and no other is online. Start one "
+            "to recover them, or the check fails after WORKER_GRACE."
+        ),
+        Display(
+            _("Worker lost"),
+            _("Running jobs have lost their worker"),
+            _("No worker is online for this queue. Start one to recover them."),
+            target=Status.RUNNING,
+        ),
+        explained_by=(*_UNSERVED, "expired_lease"),
+    )
     STOPPING = _warning(
         "queue",
         _("Every worker of %(names)s is stopping, so due jobs wait until another one starts."),

@@ -1,7 +1,8 @@
 """Finds queues that make no progress, whatever the cause.
 
 The health check, the metrics and the admin all use this. Progress is read from the tables, so it
-counts whether it was made by a worker, an HTTP client or plain SQL.
+counts whether it was made by a worker, an HTTP client or plain SQL. What an operator does to a job
+is no progress.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
 
-from django.db.models import Max, Min
+from django.db.models import Max, Min, Q
 
 from ...conf import current
 from ...db.clock import Now
 from ...db.indexes import WrittenOut
+from ...exceptions import LeaseLost, Terminated
 from ...models import GONE_AFTER, Attempt, Job, Minute, State
 from ...models.job import job_subquery
 from ...transitions.moves import EXPIRED
@@ -27,6 +29,8 @@ from ..statistics.stats import Waiting
 RECENT_ROWS = 5000
 # The times at which a running job showed that it isn't hung.
 SIGNS_OF_LIFE = ("leased_at", "progress_at", "steps__saved_at")
+# The errors of attempts that somebody else has ended. Only their start shows a worker at work.
+ENDED_BY_OTHERS = [f"{error.__module__}.{error.__name__}" for error in (LeaseLost, Terminated)]
 # Queue names, each with a time at which it made progress.
 Progress = Iterable[tuple[str, datetime]]
 
@@ -145,17 +149,23 @@ def _progress(alias: str, since: datetime) -> Iterator[tuple[str, datetime]]:
     running = jobs.filter(WrittenOut("state", (State.LEASED,)), unknown_since__isnull=True)
     for queue, *times in running.values_list("queue").annotate(*map(Max, SIGNS_OF_LIFE)):
         yield queue, max(filter(None, times), default=since)
-    # The per-minute counters cover jobs that KEEP_DONE has already deleted.
-    minutes = Minute.objects.using(alias).filter(minute__gt=since)
+    # The per-minute counters cover jobs that are deleted already. A recovered job has no run time.
+    has_run = Q(done__gt=0) | Q(run_seconds__gt=0)
+    minutes = Minute.objects.using(alias).filter(has_run, minute__gt=since)
     yield from minutes.values_list("queue").annotate(Max("minute"))
     # Programs that lease jobs themselves do not write those counters.
     for state in (State.DONE, State.DEAD):
         finished = jobs.settled(state).filter(finished_at__gt=since).order_by("-finished_at")
-        yield from finished.values_list("queue", "finished_at")[:RECENT_ROWS]
+        rows = finished.values_list("queue", "finished_at", "error_class")[:RECENT_ROWS]
+        for queue, time, error in rows:
+            if error not in ENDED_BY_OTHERS:
+                yield queue, time
     attempts = Attempt.objects.using(alias)
     latest = attempts.aggregate(pk=Max("pk"))["pk"] or 0
     failed = attempts.filter(pk__gt=latest - RECENT_ROWS, ended_at__gt=since)
-    yield from failed.values_list(job_subquery("queue"), "ended_at")
+    rows = failed.values_list(job_subquery("queue"), "started_at", "ended_at", "error_class")
+    for queue, start, end, error in rows:
+        yield queue, (start or since) if error in ENDED_BY_OTHERS else end
 
 
 def with_expired_leases(presence: Presence) -> Iterator[str]:
