@@ -52,7 +52,9 @@ class Number(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The number, with a plus sign if there may be more."""
+        """The number, with a plus sign if there may be more, or "?" if none was counted."""
+        if self.or_more and not self.jobs:
+            return "?"
         return number(self.jobs, or_more=self.or_more)
 
     def link(self, text: str = "%s") -> SafeString:
@@ -97,7 +99,7 @@ class Table:
         column, jobs = self._columns[state], self._counts[value][state]
         query = {**self._by.query(value), **column.filters}
         is_long = jobs > scanning.LOOKED_THROUGH and not column.counts_all
-        if is_long or column.needs_full_scan:
+        if is_long or column.needs_full_scan or (column.or_more and not jobs):
             query[scanning.DEPTH] = "all"
         or_more = column.or_more or key in self._capped
         return Number(jobs, or_more, column.url and f"{column.url}?{urlencode(query)}")

@@ -121,7 +121,7 @@ class SubclassTests(PageTestCase):
         Queue("orders").enqueue_many(range(3))
         Queue("payroll").enqueue(1, delay=3600)
         page = self.client.get(CAUSES)
-        self.assertEqual([figures(page)[name] for name in ("dead", "scheduled")], ["1", "0+"])
+        self.assertEqual([figures(page)[name] for name in ("dead", "scheduled")], ["1", "?"])
         self.assertNotContains(page, "payroll")
 
     @tag("exhaustive")

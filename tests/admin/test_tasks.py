@@ -109,6 +109,18 @@ class TaskPageTests(TestCase):
         self.assertIn("Running 0 Dead 2+", text(page))
         self.assertIn("Dead 5 ", text(self.client.get(PAGE + page.context["url_of_all"])))
 
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 2)
+    def test_jobs_behind_newer_ones_are_not_counted_as_none(self):
+        oldest = finished("dead", ago=9)
+        for _ in range(2):
+            finished("dead", task="shop.flood")
+        page = self.client.get(PAGE)
+        self.assertIn("Dead ? ", text(page))
+        url = unescape(re.search(r'href="([^"]*deadletter[^"]*)">\?<', page.text)[1])
+        self.assertEqual(
+            [job.pk for job in self.client.get(url).context["cl"].result_list], [oldest.pk]
+        )
+
     @mock.patch.object(TaskTotal, "MOST", 1)
     def test_task_without_counters_of_its_own_shows_no_zeros(self):
         count_attempts("another.task", TASK, failed=1)
