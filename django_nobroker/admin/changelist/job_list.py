@@ -14,17 +14,18 @@ from typing import Any
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import SEARCH_VAR, ChangeList
-from django.db.models import F, QuerySet
+from django.db import connections
+from django.db.models import F, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext
 
-from ... import conf
+from ... import conf, sql
 from ...db.clock import monotonic
 from ...models import SETTLED, Job
 from ...models.membership import Among
 from ...reports.errors import causes
 from ...reports.formatting import number
-from ...reports.jobs.states import FAILING, Status
+from ...reports.jobs.states import FAILING, IN_LANE_INDEX, Status, matching
 from ...reports.search import text_search
 from ...reports.search.word_search import WordSearch
 from ...values.keys import whole_number_in
@@ -40,6 +41,8 @@ from .searching import Coverage, ListSearch
 from .toolbar import Toolbar
 
 PAGES_OF_CAUSES = ("nobroker_deadletter_groups", "nobroker_job_failing")
+# Sorts the matches. With "-id", the planner may read all newer jobs to reach them.
+NEWEST_OF_MATCHES = (F("id") + 0).desc()
 
 
 class PlainList:
@@ -156,10 +159,8 @@ class JobList(ChangeList):
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Job]) -> Any:
         # Ignore the ordering in the URL: no index supports it.
         ordering = list(self.model_admin.get_ordering(request))
-        if ordering == ["-id"] and (self._word or self._is_about_one_thing()):
-            # Sort the matches. With "-id", the planner may read all newer jobs to reach them.
-            return [(F("id") + 0).desc()]
-        return ordering
+        is_narrow = self._word or self._is_about_one_thing() or self._lanes() is not None
+        return [NEWEST_OF_MATCHES] if ordering == ["-id"] and is_narrow else ordering
 
     def get_ordering_field_columns(self) -> Any:
         return {}
@@ -260,6 +261,14 @@ class JobList(ChangeList):
         related = (spec for spec in self._filters() if isinstance(spec, filters.BySubject))
         return any(spec.value() is not None for spec in related)
 
+    def _lanes(self) -> Q | None:
+        """Return the part of the lane index that has one queue's list, if that is best sorted."""
+        state = IN_LANE_INDEX.get(self.params.get("state", ""))
+        queue, alias = self.named_filters.get("queue"), self.root_queryset.db
+        if state is None or queue is None or not sql.dialect(connections[alias]).has_covering_lanes:
+            return None
+        return matching(alias, state).condition & Q(queue=queue)
+
     def _needs_scan(self) -> bool:
         """Return whether an active filter has no index and needs a scan."""
         return any(spec.value() is not None and not spec.by_index for spec in self._filters())
@@ -354,7 +363,10 @@ class JobList(ChangeList):
             scope = spec.queryset(request, scope) if spec.by_index else scope
         is_mixed = filters.is_by_time_alone(request) and not self.model_admin.counts_all
         newest = scanning.newest_finished if is_mixed else scanning.newest
-        condition = newest(scope.order_by(*found.query.order_by), scanning.LOOKED_THROUGH)
+        scope = scope.order_by(*found.query.order_by)
+        if (lanes := self._lanes()) is not None:
+            scope = self.root_queryset.filter(lanes).order_by(NEWEST_OF_MATCHES)
+        condition = newest(scope, scanning.LOOKED_THROUGH)
         self.is_cut = condition is not None or any(spec.is_cut for spec in self._filters())
         return found.filter(condition) if condition is not None else found
 

@@ -37,8 +37,7 @@ def scan_limit(request: HttpRequest) -> int | None:
 
 def newest(jobs: JobQuerySet, most: int) -> Q | None:
     """Return the condition for the newest `most` of ordered jobs; None if there are no more."""
-    ordering = [str(name) for name in jobs.query.order_by]
-    name = ordering[0].removeprefix("-")
+    name = "finished_at" if jobs.query.order_by[0] == "-finished_at" else "pk"
     after: list[Any] = list(jobs.values_list(name, "pk")[most : most + 1])
     if not after:
         return None
