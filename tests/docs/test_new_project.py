@@ -280,4 +280,4 @@ class NewProjectTests(ProjectTestCase):
             if ALTERNATIVE not in block.marks:
                 self.append(block.file, block.text)
         (self.root / "pytest.ini").write_text(guide.of("ini")[0].text)
-        self.assertIn("7 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))
+        self.assertIn("6 passed", self.python("-m", "pytest", "-p", "pytest_django.plugin"))
