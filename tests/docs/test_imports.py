@@ -8,13 +8,16 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest import skipUnless
 
+from django.db import connection
 from django.test import SimpleTestCase, tag
 
 from tests.shop.spreadsheets import FILES
 from tests.support import DEADLINE
-from tests.support.processes import ROOT, spawn
+from tests.support.processes import ROOT, finish, spawn
 
+from .bad_day.site import BadDayTestCase
 from .pages import page
 from .pasting import blocks_until, definitions, paste
 from .project import GuideTestCase
@@ -40,7 +43,7 @@ from django.contrib.auth.models import User
 from django.core.files.base import ContentFile
 from django.test import Client
 from django_nobroker import Job
-from django_nobroker.testing import run_due, run_interrupted
+from django_nobroker.testing import run_due
 from contacts import tasks
 from contacts.models import Contact, Export, Upload
 
@@ -115,6 +118,21 @@ class ShopTests(SimpleTestCase):
         self.assertEqual(definitions(shop), definitions(pasted["contacts.reading"]))
 
 
+class BadDayTests(BadDayTestCase):
+    def play_contacts(self, *names, changes=SMALL_CHUNKS, **options):
+        stories = [f"tests.docs.stories.contacts.{name}" for name in names]
+        files = {"mysite.urls": URLS}
+        self.play(GUIDE, *stories, apps=["contacts"], files=files, changes=changes, **options)
+
+    def test_bad_day(self):
+        self.play_contacts("Imports", "Exports")
+
+    @tag("exhaustive", "faults")
+    def test_tenants(self):
+        overwrite = {'/ "private")': '/ "private", allow_overwrite=True)'}
+        self.play_contacts("Tenants", changes=SMALL_CHUNKS | overwrite, tenants=True)
+
+
 class ImportTestCase(GuideTestCase):
     def begin(self, changes=None):
         files = {"mysite.urls": URLS, "contacts.urgent": URGENT}
@@ -142,46 +160,6 @@ result = [
                 self.assertEqual(emails, file.emails)
                 self.assertIn(file.reason, str(status.get("reason") or status["errors"]))
         self.assertEqual(self.states(), {"done": 2 * len(FILES)})
-
-    def test_uploads_with_one_name_stay_apart_on_a_storage_that_overwrites(self):
-        self.begin({'/ "private")': '/ "private", allow_overwrite=True)'})
-        emails, header = self.script("""
-ann = upload(b"email,name\\nann@example.com,Ann")
-upload(b"email,name\\nbob@example.com,Bob", "bob")
-run_due(raise_errors=True)
-emails = list(ann.contact_set.values_list("email", flat=True))
-result = emails, client().get(f"/uploads/{ann.pk}/file/")["Content-Disposition"]
-""")
-        self.assertEqual(emails, ["ann@example.com"])
-        self.assertIn('"contacts.csv"', header)
-
-    def test_export_keeps_formulas_as_text_and_only_the_owner_gets_a_file(self):
-        self.begin(SMALL_CHUNKS)
-        names = ["=1+1", "+49", "-2", "@A1", "Zoë", "a=b", "a;=1"]
-        lines = ["email,name", *(f"u@example.com,{name}" for name in names)]
-        content = "\n".join(lines).encode()
-        early, text, empty, codes = self.script(f"""
-uploaded = upload({content!r})
-upload(numbered(1), "bob")
-run_due(raise_errors=True)
-url, empty_url = f"/exports/{{export().pk}}/file/", f"/exports/{{export('eve').pk}}/file/"
-early = client().get(url).status_code
-run_interrupted()
-urls = [url, f"/uploads/{{uploaded.pk}}/", f"/uploads/{{uploaded.pk}}/file/"]
-codes = [
-    [browser.get(url).status_code for url in urls]
-    + [browser.post(f"/uploads/{{uploaded.pk}}/cancel/").status_code]
-    for browser in (client(), client("bob"), Client())
-]
-texts = client().get(url).getvalue().decode(), client("eve").get(empty_url).getvalue().decode()
-result = early, *texts, codes
-""")
-        cells = [line.partition(",")[2] for line in text.splitlines()]
-        self.assertEqual(cells, ["name", "'=1+1", "'+49", "'-2", "'@A1", "Zoë", "a=b", "a;'=1"])
-        self.assertEqual(empty, "\ufeffemail,name\r\n")
-        self.assertEqual((early, codes), (404, [[200] * 4, [404] * 4, [302] * 4]))
-        folders = {path.relative_to(self.root).parts[:2] for path in self.root.rglob("*.csv")}
-        self.assertEqual(folders, {("private", "uploads"), ("private", "exports")})
 
 
 class EndTests(ImportTestCase):
@@ -278,6 +256,25 @@ class LoadTests(ImportTestCase):
         self.assertTrue(any(0 < progress < 1 for progress in self.progress))
 
     @tag("exhaustive", "faults")
+    @skipUnless(connection.vendor == "postgresql", "reads PostgreSQL's waits")
+    def test_deleting_the_owner_waits_for_the_open_chunk(self):
+        self.begin(HOLD | SMALL_CHUNKS)
+        self.script("upload(numbered(50))")
+        self.run_until("contacts.upload:1", 3)
+        code = "from django.contrib.auth.models import User; User.objects.all().delete()"
+        options = {"env": self.env, "cwd": self.root, "start_new_session": True}
+        deletion = spawn("manage.py", "shell", "-c", code, **options)
+        self.addCleanup(self.kill, deletion)
+        waits = "SELECT 1 FROM pg_stat_activity WHERE datname = %s AND wait_event_type = 'Lock'"
+        self.wait_for(lambda: self.query(waits, [self.database["NAME"]]))
+        (self.root / "hold.3").unlink()
+        finish(deletion)
+        self.wait_for(lambda: not {"ready", "leased"} & {*self.states()})
+        self.assertNotIn("dead", self.states())
+        self.assertEqual(self.query("SELECT id FROM contacts_contact"), [])
+        self.assertEqual([*(self.root / "private").rglob("*.csv")], [])
+
+    @tag("exhaustive", "faults")
     def test_files_are_exact_through_urgent_jobs_a_deploy_and_a_kill(self):
         self.begin(HOLD | (SMALL_CHUNKS if IS_SHORT else {}))
         rows = [[f"u{n}@example.com", f'Zoë "{n}",\n;{n}'] for n in range(ROWS)]
@@ -297,7 +294,7 @@ class LoadTests(ImportTestCase):
         self.assertEqual([number for number, _ in status["errors"]], [2, ROWS + 3])
 
         self.run_through_faults("contacts.export:1")
-        [path] = (self.root / "private/exports").iterdir()
+        [path] = (self.root / "private/exports").rglob("*.csv")
         with path.open(encoding="utf-8-sig", newline="") as file:
             self.assertTrue([*csv.reader(file)] == [["email", "name"], *rows])
         self.assertEqual([*(self.root / "private/parts").rglob("*.csv")], [])
