@@ -5,12 +5,15 @@ import uuid
 from django import forms
 from django.contrib import admin
 from django.contrib.admin.helpers import ActionForm
+from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.models import User
 from django.db.models import QuerySet
 from django.forms import ModelForm
 from django.http import HttpRequest
 
 from django_nobroker.admin import RelatedJobsMixin
 
+from .accounts import delete_account
 from .catalogue import enqueue_thumbnails, remake_thumbnails
 from .models import Order, OrderLine, Product
 from .tasks import publish_prices
@@ -59,3 +62,18 @@ class OrderAdmin(RelatedJobsMixin, admin.ModelAdmin):
     list_filter = ("announced_at",)
     date_hierarchy = "placed_at"
     inlines = (OrderLineInline,)
+
+
+admin.site.unregister(User)
+
+
+@admin.register(User)
+class CustomerAdmin(UserAdmin):
+    """Deletes users as “Delete my account” does, with their files and their jobs."""
+
+    def delete_model(self, request: HttpRequest, obj: User) -> None:
+        delete_account(obj)
+
+    def delete_queryset(self, request: HttpRequest, queryset: QuerySet[User]) -> None:
+        for user in queryset:
+            delete_account(user)

@@ -26,6 +26,7 @@ from django_nobroker.testing import run_due, run_interrupted
 from testproject import settings as project
 from testproject.shop.imports import directory, tasks
 from testproject.shop.models import Upload
+from tests.shop.leaving import mail_server
 from tests.shop.scene import Shop
 from tests.shop.spreadsheets import FILES
 
@@ -104,6 +105,23 @@ class ImportTests(Shop, TestCase):
         [decision] = mail.outbox[2:]
         self.assertEqual(decision.to, ["ada@customers.example"])
         self.assertIn(self.url, decision.body)
+
+    @tag("lengthy")
+    def test_refused_mail_holds_up_and_repeats_nothing_else(self):
+        addresses = ["ada@customers.example", "manager@orchard.example"]
+        for refused, other in (addresses, reversed(addresses)):
+            with self.subTest(refused), mail_server() as server:
+                server.refused = {refused}
+                Job.objects.all().delete()
+                self.upload(EMAILS[:1])
+                run_due(ignore_rates=True)
+                self.assertEqual(Job.objects.exclude(last_error=None).run_now(), 1)
+                run_due()
+                status = Upload.objects.latest("pk").status
+                self.assertEqual((status, server.accepted), ("REVIEW", [other]))
+
+    def test_second_file_with_the_same_name_keeps_it(self):
+        self.assertEqual([self.upload().file_name for _ in range(2)], ["contacts.csv"] * 2)
 
     @tag("lengthy")
     def test_repaired_lookup_no_longer_counts_as_failed(self):

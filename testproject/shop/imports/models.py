@@ -1,4 +1,5 @@
 from pathlib import Path
+from uuid import uuid4
 
 from django.conf import settings
 from django.core.files.storage import FileSystemStorage
@@ -16,13 +17,18 @@ class PrivateStorage(FileSystemStorage):
         return Path(settings.MEDIA_ROOT).parent / "private"
 
 
+def upload_path(upload, name):
+    """Give each upload its own folder, so that files with the same name keep that name."""
+    return f"uploads/{uuid4().hex}/{name}"
+
+
 class Upload(models.Model):
     Status = models.TextChoices(
         "Status", "IMPORTING REVIEW APPROVED REJECTED EXPIRED CANCELLED REFUSED STOPPED"
     )
 
     owner = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE, related_name="uploads")
-    file = models.FileField(upload_to="uploads/", storage=PrivateStorage())
+    file = models.FileField(upload_to=upload_path, storage=PrivateStorage(), max_length=255)
     status = models.CharField(max_length=10, choices=Status, default=Status.IMPORTING)
     reviewer = models.ForeignKey(
         settings.AUTH_USER_MODEL, models.SET_NULL, null=True, related_name="+"
