@@ -11,6 +11,7 @@ def new_secret():
 
 
 class Endpoint(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)  # Unique across tenants.
     customer = models.ForeignKey(settings.AUTH_USER_MODEL, on_delete=models.CASCADE)
     url = models.URLField()
     secret = models.CharField(max_length=50, default=new_secret)

@@ -25,7 +25,7 @@ ENDPOINT_ERRORS = (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError, Exc
 def publish(endpoint, event):
     Endpoint.objects.select_for_update().get(pk=endpoint.pk)
     message = endpoint.message_set.create(body=json.dumps(event))
-    deliver.using(subject=endpoint).enqueue(endpoint.pk, message.pk)
+    deliver.using(subject=endpoint).enqueue(str(endpoint.pk), message.pk)
 
 
 @task(
@@ -36,7 +36,8 @@ def publish(endpoint, event):
     ordered="endpoint:{endpoint_id}",
 )
 def deliver(endpoint_id, message_id):
-    messages = Message.objects.filter(pk=message_id)
+    # On a replica, a new message would look deleted.
+    messages = Message.objects.using("default").select_related("endpoint").filter(pk=message_id)
     if message := messages.filter(delivered=False, endpoint__enabled=True).first():
         try:
             send(message)
@@ -111,8 +112,8 @@ def record_success(endpoint_id):
 def replay(endpoint):
     Endpoint.objects.filter(pk=endpoint.pk).update(enabled=True, failing_since=None)
     Job.objects.about(endpoint).cancel()
-    for message in endpoint.message_set.filter(delivered=False).order_by("pk"):
-        deliver.using(subject=endpoint).enqueue(endpoint.pk, message.pk)
+    for message in endpoint.message_set.using("default").filter(delivered=False).order_by("pk"):
+        deliver.using(subject=endpoint).enqueue(str(endpoint.pk), message.pk)
 
 
 @task

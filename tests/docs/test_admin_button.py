@@ -25,6 +25,7 @@ from urllib.parse import urljoin
 from django.contrib.auth.models import Permission, User
 from django.test import Client
 from django_nobroker import Job
+from django_nobroker.testing import advance, run_due
 
 LIST = "/admin/shop/order/"
 result = {}
@@ -54,13 +55,20 @@ text = record("invalid", editor.post(url, {"days": 0, **token}, follow=True))
 result["error is shown"] = "greater than or equal to 1" in text
 text = record("valid", editor.post(url, {"days": 7, **token}, follow=True))
 result["success is shown"] = "has been enqueued" in text
-result["arguments"] = Job.objects.get().payload["kwargs"]
+
+# A worker is quicker than the second click of a double click.
+run_due()
+editor.post(url, {"days": 7, **token})
+editor.post(url, {"days": 30, **token})
+advance(60)
+run_due()
+result["reports"] = sorted(int(job.result) for job in Job.objects.filter(state="done"))
 """
 
 
 @tag("any-database")
 class AdminButtonTests(GuideTestCase):
-    def test_button_enqueues_only_for_a_valid_post_with_the_permission(self):
+    def test_button_starts_one_report_for_a_valid_post_with_the_permission(self):
         self.start("admin-button", files={"shop.models": MODELS, "shop.tasks": TASKS})
         guide = page("docs/how-to/admin-button.md")
         template = self.root / re.search(r"`(\S+\.html)`", guide.prose)[1]
@@ -75,6 +83,6 @@ class AdminButtonTests(GuideTestCase):
             "error is shown": True,
             "valid": [200, 1],
             "success is shown": True,
-            "arguments": {"days": 7},
+            "reports": [7, 30],
         }
         self.assertEqual(self.shell(CLICKS), expected)

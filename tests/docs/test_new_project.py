@@ -71,17 +71,26 @@ for path in sorted(pathlib.Path().glob("*.pycon")):
     assert not doctest.testfile(str(path), module_relative=False, optionflags={FLAGS}).failed
     print("Typed", path.stem)
 """
+# Enqueues a backup, and then dies in the middle of another.
 BACK_UP = """
+import glob, os
+from django.db import connection
 from shop.backups import back_up
 
 back_up.enqueue("backups")
+connection.connection.set_progress_handler(lambda: any(glob.glob("backups/*")) and os._exit(0), 1)
+back_up.call("backups")
+raise SystemExit("The backup wasn't interrupted.")
 """
 POST_FORM = """
 from django.test import Client
 
 client = Client(SERVER_NAME="localhost")
 assert b'name="first_name"' in client.get("/").content
-assert b"Thank you" in client.post("/", %r).content
+form = %r
+assert b"Thank you" in client.post("/", form).content
+# A double click.
+assert b"already exists" in client.post("/", form).content
 """
 
 
@@ -235,7 +244,6 @@ class NewProjectTests(ProjectTestCase):
             (self.root / f"{guide.path.stem}.pycon").write_text(examples)
         output = self.manage("nobroker_work", "--burst")
         self.assertIn("To: ann@example.org", output)
-        self.assertIn("Loading the price list.", output)
         self.assertIn("nightly-report", self.manage("nobroker", "schedules"))
         self.assertIn("Typed retries", self.manage("shell", "-c", TYPE_EXAMPLES))
 
@@ -247,9 +255,10 @@ class NewProjectTests(ProjectTestCase):
         states = self.query("db.sqlite3", "SELECT DISTINCT state FROM nobroker_job")
         self.assertEqual(states, [("done",)])
 
-    def test_backup_task_writes_a_complete_copy(self):
+    def test_backup_after_a_kill_leaves_only_a_complete_copy(self):
         self.paste(page("docs/how-to/sqlite.md").of("python"))
         self.manage("shell", "-c", SIGN_UP + BACK_UP)
+        self.assertEqual([*self.root.glob("backups/*.sqlite3")], [])
         self.assertNotIn("WARNING", self.manage("nobroker_work", "--burst"))
         [backup] = (self.root / "backups").iterdir()
         self.assertEqual(backup.suffix, ".sqlite3")

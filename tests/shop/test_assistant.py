@@ -57,6 +57,11 @@ class PaymentTests(AssistantTestCase):
         self.assertEqual(Counter(self.model.prompts), {FRENCH: 1, GERMAN: 2, SPANISH: 1})
         self.assertContains(self.client.get(reverse("answer", args=[answer.pk])), GERMAN)
 
+    def test_deleted_answer_is_not_translated(self):
+        self.translate().delete()
+        run_due(raise_errors=True)
+        self.assertEqual((self.model.prompts, Job.objects.get().state), ([], "done"))
+
     @tag("exhaustive")
     def test_empty_answer_is_not_remembered(self):
         replies = {FRENCH: ""}
@@ -70,7 +75,7 @@ class PaymentTests(AssistantTestCase):
     @tag("exhaustive")
     def test_chat_is_paid_once_although_its_saves_fail(self):
         answer = self.ask()
-        with mock.patch.object(Answer, "asave", side_effect=OperationalError):
+        with mock.patch.object(self.tasks, "save_text", side_effect=OperationalError):
             run_due()
         run_due(skip_delays=True)
         self.assertEqual(self.poll(answer)["text"], f"{ADVICE} ")

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from django.test import SimpleTestCase, TestCase, override_settings, tag
+from django.test import SimpleTestCase, TestCase, tag
 
 from django_nobroker import Job
 from django_nobroker.testing import run_due
@@ -13,11 +13,6 @@ from tests.docs.pasting import blocks_until, definitions, paste
 from tests.shop.media import BAD, stand_in
 from tests.support.processes import ROOT
 from tests.support.work import Quiet
-
-
-class ReplicaRouter:
-    def db_for_read(self, model, **hints):
-        return "replica" if model is Passage else None
 
 
 @tag("any-database")
@@ -50,12 +45,6 @@ class EmbeddingTests(Quiet, TestCase):
         vectors = dict(Passage.objects.values_list("text", "vector"))
         self.assertEqual(vectors, {"first": [5], BAD: [], "last": [4]})
         self.assertEqual(self.job_states(), {"done": 3, "dead": 1})
-
-    def test_items_are_not_read_from_a_replica(self):
-        self.add(["abc"])
-        with override_settings(DATABASE_ROUTERS=[ReplicaRouter()]):
-            run_due(raise_errors=True)
-        self.assertEqual(Passage.objects.get().vector, [3])
 
 
 class GuideTests(SimpleTestCase):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from io import StringIO
 from typing import Any
+from uuid import UUID
 
 from django.conf import settings
 from django.contrib.auth import get_user_model
@@ -103,10 +104,10 @@ class Command(BaseCommand):
 
     def _publish(self, orders: Iterable[int]) -> None:
         for order in orders:
-            for endpoint in Endpoint.objects.order_by("pk"):
+            for endpoint in Endpoint.objects.order_by("customer"):
                 publish(endpoint, {"type": "order.paid", "data": {"id": order}})
 
-    def _undelivered(self) -> set[int]:
+    def _undelivered(self) -> set[UUID]:
         """Return the IDs of the endpoints that lack a message."""
         return set(Message.objects.filter(delivered=False).values_list("endpoint", flat=True))
 
