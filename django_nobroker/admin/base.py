@@ -138,6 +138,13 @@ class BaseAdmin(_Base):
     ) -> HttpResponse:
         return super().changelist_view(request, _refresh_context(request) | (extra_context or {}))
 
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        """Keep Django from offering "Show all" above a list that shows all."""
+        cl = super().get_changelist_instance(request)
+        if not (cl.query or cl.has_active_filters):
+            cl.full_result_count = cl.result_count
+        return cl
+
     def check_access(self, request: HttpRequest, *permissions: str) -> None:
         """Raise PermissionDenied unless the user has `view_job` and all of `permissions`."""
         if not (

@@ -6,31 +6,36 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
+from django.db.models import Count, Q
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
-from django.utils.translation import gettext
+from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from .. import transitions
-from ..models import Batch, BatchRecord, State
+from ..models import Batch, BatchRecord, Job, State
+from ..models.conditions import PerRow
+from ..models.membership import Among
 from ..reports import batches, formatting
 from ..reports.access import may
 from ..reports.batches import BatchSummary
-from ..reports.jobs.cancellations import unwanted_note
+from ..reports.jobs.cancellations import left_out_note, unwanted_warning
 from ..reports.jobs.graph import Graph, JobNode, Rest
 from ..transitions.dependants import gates_of
-from ..transitions.unwanted import UNWANTED_DEAD
+from ..transitions.gates.members import DEPENDENCY_CANCELLED
+from ..transitions.unwanted import UNWANTED, UNWANTED_DEAD
 from . import control_forms, databases, dependants, staleness
 from .activity import journal
 from .base import BaseAdmin, choose_again, sees_secrets
+from .changelist.filters import ByAwaited, BySkipped
 from .display import graphs
 from .numbers import Lists, Number
-from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation
+from .operations import CANCEL, RETRY, SKIP, TERMINATE, Operation, pauses, retry_note
 from .subjects import subject_url
 
 PAGE_SIZE = 25
@@ -60,6 +65,19 @@ class BatchAction:
     # It is also offered if a dependant has one of these states.
     for_dependants: Sequence[str] = ()
     is_in_list: bool = True
+
+
+class Retry(NamedTuple):
+    """What a retry of a batch would do."""
+
+    # The number of members that would run, and the IDs of the dependants.
+    members: int
+    revived: set[int]
+    # The project's code has cancelled these: dead members that are left out, and jobs that run.
+    left_out: int
+    unwanted: int
+    # The cancelled members that haven't been deleted.
+    stored: int
 
 
 ACTIONS = (
@@ -181,52 +199,108 @@ def act_view(pages: BaseAdmin, request: HttpRequest, object_id: str, action: str
         return choose_again(request, back)
     if (record := pages.get_object(request, object_id)) is None:
         return pages.missing(request, object_id)
-    if "confirmed" not in request.POST:
-        return _ask(pages, request, record, chosen, back)
+    retry = _retry_of(_batch(record.pk), chosen) if chosen.like is RETRY else None
+    if retry and not (retry.members or retry.revived):
+        _report(request, chosen, "", retry)
+        return redirect(back)
+    must_warn = retry and retry.unwanted and not staleness.was_warned(request)
+    if must_warn or "confirmed" not in request.POST:
+        return _ask(pages, request, record, chosen, back, retry)
     with control_forms.reporting_refusals(request):
         staleness.refuse_if_logged(request, gettext("this batch"), record)
-        _run(request, record, chosen)
+        done = ""
+        if count := chosen.run(_batch(record.pk)):
+            done = chosen.like.result(databases.current(), (), count)
+            journal.record(request, [(record, f"{chosen.label}. {done}")])
+        _report(request, chosen, done, retry)
     return redirect(back)
 
 
-def _run(request: HttpRequest, record: BatchRecord, action: BatchAction) -> None:
-    if count := action.run(_batch(record.pk)):
-        done = action.like.result(databases.current(), (), count)
-        journal.record(request, [(record, f"{action.label}. {done}")])
+def _retry_of(batch: Batch, action: BatchAction) -> Retry:
+    resumes = State.CANCELLED in action.for_members
+    is_cancelled = Q(state=State.CANCELLED) & BySkipped.condition("no")
+    is_retried = Q(state=State.DEAD) & ~UNWANTED_DEAD
+    if resumes:
+        is_retried |= is_cancelled
+    counts = batch.jobs.aggregate(
+        stored=Count("pk", filter=is_cancelled),
+        members=Count("pk", filter=is_retried),
+        left_out=Count("pk", filter=UNWANTED_DEAD),
+        unwanted=Count("pk", filter=is_retried & UNWANTED),
+    )
+    revived = dependants.revived(batch.alias, gates_of(batch), with_parents=resumes)
+    if revived:
+        counts["unwanted"] += (
+            Job.objects.using(batch.alias).filter(Among(revived), UNWANTED).count()
+        )
+    return Retry(revived=revived, **counts)
+
+
+def _report(request: HttpRequest, action: BatchAction, done: str, retry: Retry | None) -> None:
+    if done:
         messages.success(request, done)
     else:
         text = gettext("“%(what)s” does not apply to any job of this batch.")
         messages.warning(request, text % {"what": action.label})
+    if retry and retry.left_out:
+        messages.warning(request, left_out_note(retry.left_out))
 
 
 def _ask(
-    pages: BaseAdmin, request: HttpRequest, record: BatchRecord, action: BatchAction, back: str
+    pages: BaseAdmin,
+    request: HttpRequest,
+    record: BatchRecord,
+    action: BatchAction,
+    back: str,
+    retry: Retry | None,
 ) -> HttpResponse:
     [batch] = batches.summarize(databases.current(), [record], with_secrets=sees_secrets(request))
-    jobs, gates = _batch(record.pk).jobs, gates_of(_batch(record.pk))
-    cautions = []
-    if action.like is TERMINATE or State.CANCELLED in action.for_members:
-        cautions.append(action.like.note(jobs))
-    if action.like is RETRY:
-        revived = dependants.revived(jobs.db, gates, with_parents=action.name == "resume")
-        cautions += [unwanted_note(jobs), dependants.will_revive(revived)]
-    else:
-        if not action.like.dooms and batches.cancelled(jobs.db, [batch.id]):
-            text = gettext("This batch was cancelled, so its dependants stay cancelled.")
-            cautions.append(text)
-        dooms = bool(action.like.dooms)
-        cautions.append(dependants.consequences(jobs, dooms=dooms, gates=gates))
     context = {
         "title": batch.title,
         "question": action.question,
         "summary": batches.describe(batch.counts),
-        "caution": " ".join(filter(None, cautions)),
         "explanation": action.explanation,
         "loses": action.like.loses,
         "fields": [(name, "yes") for name in ("confirmed", *{"from_list"} & {*request.POST})],
         "back": back,
     }
+    if retry:
+        context |= _retry_context(batch, action, retry)
+    else:
+        context["caution"] = _caution(_batch(batch.id), action)
     return pages.render(request, "question", context)
+
+
+def _retry_context(batch: BatchSummary, action: BatchAction, retry: Retry) -> dict[str, Any]:
+    jobs = _batch(batch.id).jobs
+    cautions = [retry_note(jobs, revives=True)] if State.CANCELLED in action.for_members else []
+    cautions += [left_out_note(retry.left_out), dependants.will_revive(jobs.db, retry.revived)]
+    if (deleted := batch.counts[State.CANCELLED] - retry.stored) > 0:
+        text = ngettext_lazy(
+            "%(count)s member was deleted, so it cannot run, and will count as skipped.",
+            "%(count)s members were deleted, so they cannot run, and will count as skipped.",
+            "number",
+        )
+        cautions.append(formatting.counted(text, deleted))
+    queues: Any = jobs.order_by().values("queue")
+    context = {
+        "caution": " ".join(filter(None, cautions)),
+        "overruled": unwanted_warning(retry.unwanted),
+        "pauses": pauses(jobs.db, queues) if retry.members else [],
+    }
+    if not retry.members:
+        context["question"] = gettext("Run the cancelled jobs that wait for this batch?")
+        context["explanation"] = gettext("No member of the batch will run again.")
+    return context
+
+
+def _caution(batch: Batch, action: BatchAction) -> str:
+    dooms = bool(action.like.dooms)
+    cautions = [action.like.note(batch.jobs)]
+    if not dooms and batches.cancelled(batch.alias, [batch.id]):
+        cautions.append(gettext("This batch was cancelled, so its dependants stay cancelled."))
+    cautions.append(dependants.consequences(batch.jobs, dooms=dooms, gates=gates_of(batch)))
+    return " ".join(filter(None, cautions))
 
 
 def _batch(pk: str) -> Batch:
@@ -251,7 +325,13 @@ def _row(
             return stored[state].link(label)
         return str(label % formatting.number(batch.counts[state]))
 
-    actions = [action for action in ACTIONS if stored is not None or action.is_in_list]
+    # Only a job that is still stored can be resumed.
+    can_resume = stored is not None and stored[State.CANCELLED].jobs
+    actions = [
+        action
+        for action in ACTIONS
+        if (stored is not None or action.is_in_list) and (can_resume or action.name != "resume")
+    ]
     return {
         "batch": batch,
         "url": pages.address("change", batch.id),
@@ -278,10 +358,14 @@ def _applies(action: BatchAction, batch: BatchSummary, below: set[str]) -> bool:
         return True
     if not any(state in below for state in action.for_dependants):
         return False
-    if action.like is not RETRY or not batch.counts[State.CANCELLED]:
+    if action.like is not RETRY:
         return True
-    # Cancelled members keep their dependants cancelled, but discarded ones count among them.
     alias = databases.current()
+    if not batch.counts[State.CANCELLED]:
+        # A dependant that was cancelled by itself stays cancelled.
+        jobs = Job.objects.using(alias).filter(PerRow(error_class=DEPENDENCY_CANCELLED))
+        return ByAwaited.narrow(jobs, batch.id).exists()
+    # Cancelled members keep their dependants cancelled, but discarded ones count among them.
     gates = gates_of(Batch(batch.id, using=alias))
     return bool(dependants.revived(alias, gates, with_parents=False))
 

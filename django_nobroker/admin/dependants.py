@@ -59,19 +59,34 @@ def _waiting(jobs: JobQuerySet, gates: Collection[str], kinds: Collection[str]) 
     return found
 
 
-def revived(alias: str, gates: Collection[str], *, with_parents: bool) -> Counter[str]:
-    """Count, by task, the jobs behind these gates that a dependency has cancelled.
+def revived(alias: str, gates: Collection[str], *, with_parents: bool) -> set[int]:
+    """Return the IDs of the jobs behind these gates that a dependency has cancelled.
 
     Unless their cancelled parents are retried or skipped too, the jobs behind those are left out.
     """
     ids = dependants.find_cancelled(alias, gates, Q())
     if not with_parents and len(ids) <= MOST_CHECKED:
         ids -= members.behind_cancelled(alias, ids, Ticket.DEPENDENT)
-    return _by_task(alias, ids)
+    return ids
 
 
-def will_revive(tasks: Counter[str]) -> str:
+def stay_cancelled(jobs: JobQuerySet) -> str:
+    """Name the jobs that were cancelled along with these, and that a retry of these leaves."""
+    gates = dependants.gates_after(jobs.filter(state=State.CANCELLED))
+    if not (ids := dependants.find_cancelled(jobs.db, gates, Q())):
+        return ""
+    tasks = _by_task(jobs.db, ids - set(jobs.filter(Among(ids)).values_list("pk", flat=True)))
+    text = ngettext(
+        "%(count)s dependent job stays cancelled unless you retry it too: %(tasks)s.",
+        "%(count)s dependent jobs stay cancelled unless you retry them too: %(tasks)s.",
+        tasks.total(),
+    )
+    return _sentence(text, tasks)
+
+
+def will_revive(alias: str, ids: Collection[int]) -> str:
     """Return the sentence for a confirmation, or "" if there are no such jobs."""
+    tasks = _by_task(alias, ids)
     text = ngettext(
         "This also revives %(count)s cancelled job once nothing else holds it: %(tasks)s.",
         "This also revives %(count)s cancelled jobs once nothing else holds them: %(tasks)s.",

@@ -19,6 +19,7 @@ from ..models.queryset import has_subject
 from ..transitions import periodic, schedule_changes
 from . import control_forms, databases, staleness
 from .activity import journal
+from .operations import pauses
 
 # A message names up to N periodic jobs.
 MOST_NAMED = 10
@@ -34,7 +35,9 @@ def run_now(request: HttpRequest, schedules: QuerySet[Schedule]) -> None:
         return periodic.run_now(alias, schedule.name, check) is not None
 
     unfinished = _("Not enqueued, because the last job is unfinished")
-    _apply(request, schedules, run, _("Enqueued"), unfinished)
+    enqueued = _apply(request, schedules, run, _("Enqueued"), unfinished)
+    for note in pauses(databases.current(), {schedule.queue for schedule in enqueued}):
+        messages.warning(request, note)
 
 
 def pause(request: HttpRequest, schedules: QuerySet[Schedule]) -> None:

@@ -1,19 +1,22 @@
-"""No bulk retry of an operator runs a dead letter that the project's code has cancelled."""
+"""No operator's retry runs a job that the project's code has cancelled, unless it has warned."""
 
 from io import StringIO
+from unittest import mock
 
 from django.db.models import Q
 from django.test import tag
 from django.urls import reverse
 
-from django_nobroker import Batch, Job, Queue, policy
-from django_nobroker.transitions.unwanted import UNWANTED_DEAD
+from django_nobroker import Batch, Job, Queue, policy, transitions
+from django_nobroker.transitions.unwanted import UNWANTED, UNWANTED_DEAD
+from tests.support.admin.walking import clicks
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, PageTestCase, row_buttons
 from tests.support.commands import nobroker
 from tests.support.work import Quiet, fresh, states, work
 
 TAGS = ["locks"]
 NOTE = "1 dead letter is left out, because the site"
+WARNING, MARK = "cancelled by the site&#x27;s code, not by an operator", "<mark>Cancelled by code"
 
 
 class CancelledSubjectTests(Quiet, PageTestCase):
@@ -35,7 +38,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
     def test_retry_all_leaves_it_out_and_says_so(self):
         question = self.press(self.client.get(CAUSES), 'value="retry"')
         self.assertIn(NOTE, question.context["caution"])
-        self.confirm(question)
+        self.assertContains(self.confirm(question), NOTE)
         self.assertEqual(states(*self.jobs), ["ready", "dead"])
         self.assertContains(self.press(self.client.get(CAUSES), 'value="retry"'), NOTE)
 
@@ -44,7 +47,7 @@ class CancelledSubjectTests(Quiet, PageTestCase):
         url = reverse("admin:nobroker_batchrecord_act", args=[self.batch.id, "retry"])
         question = self.client.post(url)
         self.assertContains(question, NOTE)
-        self.confirm(question)
+        self.assertContains(self.confirm(question), NOTE)
         self.assertEqual(states(*self.jobs), ["ready", "dead"])
 
     @tag("lengthy")
@@ -60,9 +63,37 @@ class CancelledSubjectTests(Quiet, PageTestCase):
                 self.assertIn(NOTE, said.getvalue())
                 self.assertEqual(states(*self.jobs), ["ready", "dead"])
 
-    @tag("lengthy")
-    def test_its_own_button_retries_it(self):
-        self.client.post(LETTERS, row_buttons(self.client.get(LETTERS))["retry", self.cancelled.pk])
+    def assert_asks_first(self, question):
+        self.assertContains(question, f"1 job was {WARNING}")
+        self.assertEqual(states(*self.jobs), ["dead", "dead"])
+        self.confirm(question)
+        self.assertEqual(states(*self.jobs), ["dead", "ready"])
+
+    def test_its_row_is_marked_and_its_button_asks_first(self):
+        page = self.client.get(LETTERS)
+        self.assertContains(page, MARK, count=1)
+        self.assertContains(page, ">Retry…<", count=1)
+        button = row_buttons(page)["retry", self.cancelled.pk]
+        self.assert_asks_first(self.client.post(LETTERS, button))
+
+    def test_retry_of_it_alone_asks_first(self):
+        selection = {"action": "retry", "_selected_action": self.cancelled.pk}
+        self.assert_asks_first(self.client.post(JOBS, selection))
+
+    def test_its_page_asks_first(self):
+        self.assert_asks_first(self.client.post(f"{JOBS}{self.cancelled.pk}/do/retry/"))
+
+    def test_restart_asks_again_if_its_question_had_no_warning(self):
+        url = f"{JOBS}{self.cancelled.pk}/do/restart/"
+        self.assert_asks_first(self.client.post(url, {"confirmed": "yes"}))
+
+    def test_payload_editor_warns_before_it_retries(self):
+        url = f"{JOBS}{self.cancelled.pk}/payload/"
+        seen = self.client.get(url).context["edit"].seen
+        preview = self.client.post(url, {"payload": "2", "seen": seen, "retry": "yes"})
+        self.assertContains(preview, WARNING)
+        [click] = [click for click in clicks(preview) if click.label == "Save and retry"]
+        self.client.post(click.url, click.data | {"payload": "2"})
         self.assertEqual(states(*self.jobs), ["dead", "ready"])
 
     @tag("lengthy")
@@ -110,3 +141,53 @@ class CancelledSubjectTests(Quiet, PageTestCase):
         stats = work(lambda job: Job.objects.about("chain").cancel(), ["hooks"])
         nobroker("dlq", "--requeue", "--yes")
         self.assertEqual((stats.succeeded, states(job)), (1, ["ready"]))
+
+
+class CancelledJobTests(Quiet, PageTestCase):
+    def ask(self):
+        selection = {"action": "retry", "select_across": 1, "_selected_action": 1}
+        return self.client.post(JOBS, selection)
+
+    def test_code_marks_what_it_cancels_and_a_retry_removes_the_mark(self):
+        plain, owned, running, by_hand = Queue().enqueue_many(range(4))
+        Job.objects.filter(pk=owned.pk).update(metadata_text='{"tenant": 7}')
+        Job.objects.filter(pk=running.pk).update(priority=1)
+        Queue().lease_one()
+        transitions.cancel(Job.objects.filter(pk=by_hand.pk))
+        Job.objects.exclude(pk=by_hand.pk).cancel(terminate=True)
+        self.assertCountEqual(Job.objects.filter(UNWANTED), [plain, owned, running])
+        self.assertEqual((fresh(plain).metadata, fresh(owned).metadata), ({}, {"tenant": 7}))
+        Job.objects.all().retry()
+        transitions.cancel(Job.objects.all())
+        self.assertFalse(Job.objects.filter(UNWANTED))
+
+    @mock.patch("django_nobroker.admin.operations.STEP", 0)
+    @mock.patch("django_nobroker.transitions.operate.CHUNK", 2)
+    def test_confirmation_counts_them_and_holds_for_every_step(self):
+        by_hand, _by_both, by_code = jobs = Queue().enqueue_many(range(3))
+        transitions.cancel(Job.objects.exclude(pk=by_code.pk))
+        Job.objects.exclude(pk=by_hand.pk).cancel()
+        question = self.ask()
+        self.assertContains(question, f"2 jobs were {WARNING}")
+        self.assertContains(question, MARK, count=2)
+        self.press(self.confirm(question), 'name="plan"')
+        self.assertEqual(states(*jobs), ["ready"] * 3)
+
+    def test_job_that_code_cancels_after_the_question_is_left_alone(self):
+        jobs = Queue().enqueue_many(range(2))
+        transitions.cancel(Job.objects.all())
+        question = self.ask()
+        self.assertNotContains(question, WARNING)
+        Queue().cancel(jobs[0])
+        self.assertContains(self.confirm(question), "1 job was skipped because it changed")
+        self.assertEqual(states(*jobs), ["cancelled", "ready"])
+
+    def test_resume_of_a_batch_counts_members_and_dependants(self):
+        with Batch() as batch:
+            jobs = [Queue().enqueue(1, batch=batch), Queue().enqueue(2, after=batch)]
+        batch.cancel()
+        url = reverse("admin:nobroker_batchrecord_act", args=[batch.id, "resume"])
+        question = self.client.post(url, {"confirmed": "yes"})
+        self.assertContains(question, f"2 jobs were {WARNING}")
+        self.confirm(question)
+        self.assertEqual(states(*jobs), ["ready", "ready"])

@@ -8,8 +8,9 @@ from unittest import mock
 from django.contrib.admin.models import LogEntry
 from django.test import override_settings, tag
 
-from django_nobroker import Batch, Job, Limit, Queue, transitions
+from django_nobroker import Batch, Job, Limit, Queue, schedule, transitions
 from django_nobroker.admin.changelist import filters
+from django_nobroker.models import Schedule
 from tests.gates.base import admit
 from tests.support.admin_pages import JOBS, LETTERS, PageTestCase
 from tests.support.rows import HOUR, age
@@ -88,8 +89,31 @@ class DependantTests(ActionCase):
         question = self.press(self.client.get(f"{BATCHES}{batch.id}/change/"), "/do/resume/")
         self.assertRegex(question.text, r"This also revives 2 cancelled jobs .*: mail \(2\)")
 
+    def test_retry_of_a_cancelled_parent_says_that_its_dependants_stay_cancelled(self):
+        parent = Queue().enqueue(None)
+        child = Queue("mail").enqueue(None, after=parent)
+        transitions.cancel(Job.objects.filter(pk=parent.pk))
+        admit()
+        said = "1 dependent job stays cancelled unless you retry it too: mail (1)."
+        self.assertNotContains(self.ask(JOBS, "retry", parent, child), "cancelled unless")
+        self.assertContains(self.ask(JOBS, "retry", parent), said)
+        self.assertContains(self.client.post(f"{JOBS}{parent.pk}/do/retry/", follow=True), said)
+
 
 class ResultTests(ActionCase):
+    def test_run_now_and_run_again_say_that_the_queue_is_paused(self):
+        done, later = Queue().enqueue(1), Queue().enqueue(2, delay=HOUR)
+        Queue().ack(Queue().lease_one())
+        schedule("sum", add, args=[1, 2], every=HOUR)
+        transitions.pause("default", "default", by="<b>")
+        note, result = "&lt;b&gt; has paused queue default.", "because its queue is paused."
+        question = self.client.post(f"{JOBS}{done.pk}/do/rerun/")
+        self.assertContains(question, note)
+        self.assertContains(self.confirm(question), result)
+        self.assertContains(self.client.post(f"{JOBS}{later.pk}/do/run-now/", follow=True), result)
+        schedules = Schedule.objects.all()
+        self.assertContains(self.ask("/admin/nobroker/schedule/", "run_now", *schedules), note)
+
     @tag("lengthy")
     def test_retry_says_which_states_the_jobs_have(self):
         jobs = [*Queue().enqueue_many([1, 2], delay=HOUR), Queue().enqueue(3)]

@@ -6,7 +6,7 @@ from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
-from django_nobroker import Batch, Limit, Queue, Rate, transitions
+from django_nobroker import Batch, Job, Limit, Queue, Rate, Unique, transitions
 from django_nobroker.models import Ticket
 from django_nobroker.reports.gates import Gate
 from tests.gates.base import admit
@@ -42,6 +42,21 @@ class BlockerTests(KeysCase):
         cells = self.client.get(reverse("admin:nobroker_job_cells"), {"ids": waiter.pk})
         self.assertContains(cells, link)
         self.assertEqual(self.reason(holder), "")
+
+    def test_followers_name_their_survivors_without_a_query_each(self):
+        counts = set()
+        for key in "ab":
+            for subject in ("ann", "bob"):
+                follower = self.queue.enqueue(1, subject=subject, unique=Unique(key=key))
+                admit()
+            with CaptureQueriesContext(connection) as queries:
+                reason = self.reason(follower)
+            counts.add(len(queries))
+            survivor = Job.objects.filter(subject="ann").latest("pk").pk
+            self.assertIn(
+                f'{survivor}/change/">Waiting to merge into job {survivor}, which', reason
+            )
+        self.assertEqual(len(counts), 1)
 
     def test_key_with_a_secret_is_masked_and_not_linked(self):
         _, waiter = self.queue.enqueue_many([{"token": "hunter2!"}] * 2, ordered="key")

@@ -1,5 +1,7 @@
 """The server's side of live refresh. The browser's side is in tests/browser/test_live.py."""
 
+from unittest import mock
+
 from django.test import TestCase, tag
 from django.urls import reverse
 
@@ -27,6 +29,16 @@ class LiveTests(TestCase):
         page = self.client.get(url)
         self.assertContains(page, ">Done<", count=20)
         self.assertNotContains(page, "live.js")
+
+    def test_list_refreshes_while_a_job_is_stopping(self):
+        job = Queue().enqueue(1)
+        Queue().cancel(job)
+        stopping = "django_nobroker.transitions.termination.stopping_among"
+        with mock.patch(stopping, return_value={job.pk}):
+            url = self.client.get(reverse("admin:nobroker_job_changelist")).context["cl"].live_url
+            self.assertEqual(url, f"{CELLS}?ids={job.pk}")
+            self.assertContains(self.client.get(url), "live.js")
+        self.assertNotContains(self.client.get(url), "live.js")
 
     def test_refresh_handles_deleted_jobs_and_invalid_ids(self):
         page = self.client.get(CELLS, {"ids": f"7,x,,-1,\0,{'9' * 30}"})

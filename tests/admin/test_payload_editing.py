@@ -43,6 +43,20 @@ class PayloadEditingTests(TestCase):
         note = LogEntry.objects.get().change_message
         self.assertEqual(note, "Payload edited and job retried. Changed: to.")
 
+    def test_reload_shows_a_colleagues_payload_beside_the_draft(self):
+        stale = self.form() | {"payload": '"<mine>"'}
+        self.post(self.form(), payload='"theirs"', save="yes")
+        self.assertContains(self.post(stale), 'name="reload"')
+        shown = self.post(stale, reload="yes")
+        self.assertContains(shown, "readonly>\n&quot;&lt;mine&gt;&quot;</textarea>")
+        self.assertEqual(shown.context["edit"].text, '"theirs"')
+        self.post(stale, seen=shown.context["edit"].seen, retry="yes")
+        self.assertEqual(fresh(self.job).payload, "<mine>")
+        Queue("emails").lease_one()
+        refused = self.post(stale, reload="yes")
+        self.assertContains(refused, "Only waiting and dead jobs can be edited.")
+        self.assertEqual(refused.context["edit"].text, '"<mine>"')
+
     def test_form_promises_masks_only_to_those_who_get_them(self):
         self.assertContains(self.client.get(page(self.job, "payload")), "Secrets are shown as")
         self.client.force_login(staff("view_job", "edit_job_payload", "unmask_job", name="bob"))

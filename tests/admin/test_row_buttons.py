@@ -15,7 +15,7 @@ from tests.support.admin.failures import add_letters
 from tests.support.admin_pages import CAUSES, LETTERS, PageTestCase, row_buttons
 from tests.support.ledger import LedgerMixin
 
-from .letters import EVIL, dead, outage
+from .letters import dead, outage
 
 
 class RowCase(PageTestCase):
@@ -117,10 +117,9 @@ class RowButtonTests(RowCase):
 
     def test_retry_warns_of_a_paused_queue(self):
         [job] = dead()
-        transitions.pause("default", "emails", by=EVIL)
+        transitions.pause("default", "emails")
         answer = self.press_in_row(self.client.get(LETTERS), "retry", job)
-        self.assertContains(answer, "has paused queue emails")
-        self.assertNotContains(answer, "<script>alert")
+        self.assertContains(answer, f"Job #{job.pk} is waiting, because its queue is paused.")
 
     def test_invalid_value_is_a_bad_request(self):
         [job] = dead()

@@ -28,6 +28,13 @@ class ListTests(TestCase):
         data = {"action": action, "_selected_action": names}
         return self.client.post(LIST, data, follow=True)
 
+    def test_list_offers_to_show_all_only_if_it_is_narrowed(self):
+        self.client.force_login(staff("view_job"))
+        add()
+        self.assertNotContains(self.client.get(LIST), "Show all")
+        for query in ({"q": "sync"}, {"status": "active"}):
+            self.assertContains(self.client.get(LIST, query), "Show all")
+
     def test_times_name_their_zone_and_a_jobs_row_names_the_schedule_once(self):
         self.client.force_login(staff("view_job"))
         add()

@@ -44,7 +44,7 @@ class StalenessTests(PageTestCase):
         Queue("mail").pause(600)
         old = self.client.get(QUEUE)
         Queue("mail").pause()
-        for label in ("Resume", "Set end"):
+        for label in ("Resume now", "Set end"):
             self.assertContains(self.submit(old, label, seconds=5), CHANGED)
         self.assertIsNone(QueueControl.objects.get().paused_until)
 
@@ -71,7 +71,7 @@ class StalenessTests(PageTestCase):
         old = self.client.get(KEY)
         change_keys("default", ["limit:erp"], paused_until=Ahead(90), paused_by="job 2")
         self.assertContains(self.submit(old, "Pause"), "Paused by root")
-        self.assertContains(self.submit(old, "Resume"), CHANGED)
+        self.assertContains(self.submit(old, "Resume now"), CHANGED)
         self.assertEqual(KeyControl.objects.get().paused_until, BLOCKED_TIME)
 
     @tag("lengthy")
@@ -102,6 +102,19 @@ class StalenessTests(PageTestCase):
                 page = self.submit(page, "Remove end")
                 self.assertContains(page, "Set end")
                 self.assertNotContains(page, "Remove end")
+
+    def test_new_end_keeps_who_has_paused_and_when(self):
+        Queue().enqueue(None, limit=Limit(1, key="erp"))
+        transitions.pause_task("default", add, by="bob")
+        transitions.pause_key("default", "erp", by="bob")
+        starts = KeyControl.objects.order_by("gate").values_list("paused_by", "used_at")
+        before = [*starts]
+        for url in (TASK, KEY):
+            old = self.client.get(url)
+            self.assertContains(old, "Keep paused for")
+            self.assertContains(self.submit(old, "Set end", seconds=600), "Paused for 10 min")
+            self.assertContains(self.submit(old, "Set end", seconds=5), CHANGED)
+        self.assertEqual([*starts.all()], before)
 
     @tag("lengthy")
     def test_action_after_the_login_has_expired_says_so(self):

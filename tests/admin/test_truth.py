@@ -9,7 +9,7 @@ from django.contrib.auth.models import User
 from django.contrib.contenttypes.models import ContentType
 from django.test import override_settings, tag
 
-from django_nobroker import Batch, Job, Queue, QueueError, Rate, schedule
+from django_nobroker import Batch, Job, Queue, QueueError, Rate, schedule, transitions
 from django_nobroker.admin import operations
 from django_nobroker.admin.changelist import exporting
 from django_nobroker.admin.findings import wording
@@ -21,11 +21,12 @@ from django_nobroker.transitions import operate, periodic
 from tests.gates.base import admit
 from tests.support.admin.queues import text
 from tests.support.admin.walking import clicks, stop_one
-from tests.support.admin_pages import JOBS, LETTERS, row_buttons
+from tests.support.admin_pages import CAUSES, JOBS, LETTERS, row_buttons
 from tests.support.rows import HOUR, alter
 from tests.support.work import states
 from tests.task_samples import add
 
+from .letters import dead
 from .test_consequences import BATCHES, ActionCase
 
 ROOT, PASSWORD, CHANGED = "/admin/nobroker/", "open-sesame", "changed in the meantime"
@@ -285,7 +286,7 @@ class TruthTests(Case):
     @tag("lengthy")
     def test_retry_of_a_cancelled_job_says_that_its_deadline_goes(self):
         timed, plain = Queue().enqueue(None, expires=HOUR), Queue().enqueue(None)
-        Job.objects.all().cancel()
+        transitions.cancel(Job.objects.all())
         said = "1 cancelled job loses its deadline"
         self.assertContains(self.ask(JOBS, "retry", timed, plain), said)
         self.assertNotContains(self.submit(self.page(plain), "Retry"), "deadline")
@@ -302,6 +303,32 @@ class TruthTests(Case):
         [row] = self.client.get(f"{JOBS}log/").context["rows"]
         said = "Discard (queues files, mail; filter error=builtins.OSError, q=…)"
         self.assertEqual((row["line"].what, row["line"].count), (said, 3))
+
+    def test_log_names_the_filter_of_ticked_rows(self):
+        letters = [self.dead(), self.dead()]
+        self.confirm(self.ask(f"{LETTERS}?before=2100-01-01", "discard", *letters))
+        said = "Discard (queue default; selected from before=2100-01-01)"
+        self.assertContains(self.client.get(f"{JOBS}log/"), said)
+
+    def test_log_names_a_cause_without_its_data(self):
+        dead(2, last_error="API returned 503 for ann@example.com, user 'ann'")
+        self.confirm(self.press(self.client.get(CAUSES), 'value="retry"'))
+        [row] = self.client.get(f"{JOBS}log/").context["rows"]
+        self.assertIn("cause=“API returned 503 for …, user '…'”", row["line"].what)
+
+    def test_empty_search_says_when_done_jobs_are_deleted(self):
+        own = {"QUEUES": {"mail": {"KEEP_DONE": 3600}}}
+        for options, query, said in (
+            ({}, {}, "Done and cancelled jobs are deleted after 1 d 0 h."),
+            (own, {}, "Depending on their queue, done jobs are deleted after as little as 1 h"),
+            (own, {"queue": "mail"}, "Done and cancelled jobs are deleted after 1 h"),
+            ({"KEEP_DONE": None}, {}, ""),
+            ({}, {"state": "ready"}, ""),
+        ):
+            with self.subTest(options=options, **query), self.settings(NOBROKER=options):
+                page = self.client.get(JOBS, {"q": "ann", **query})
+                self.assertContains(page, f"No jobs match. {said}")
+                self.assertEqual("are deleted" in page.text, bool(said))
 
     @tag("lengthy")
     def test_timed_pause_shows_its_end_and_can_be_made_endless(self):

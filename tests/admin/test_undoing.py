@@ -5,7 +5,7 @@ from io import StringIO
 
 from django.test import tag
 
-from django_nobroker import Batch, Job, Limit, Queue, Unique, send, task
+from django_nobroker import Batch, Job, Limit, Queue, Unique, send, task, transitions
 from django_nobroker.testing import run_due
 from tests.gates.base import admit, elapse
 from tests.support.admin_pages import JOBS, PageTestCase
@@ -25,7 +25,7 @@ class UndoTests(Quiet, PageTestCase):
     def cancelled(self, **options):
         """Return a job that was due, and one that was scheduled."""
         jobs = [Queue().enqueue(1, delay=days * DAY, **options) for days in (0, 30)]
-        Queue().jobs.cancel()
+        transitions.cancel(Queue().jobs)
         return jobs
 
     def days(self):

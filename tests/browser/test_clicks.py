@@ -2,7 +2,7 @@
 
 from django.contrib.sessions.models import Session
 
-from django_nobroker import Queue, schedule
+from django_nobroker import Queue, schedule, transitions
 from django_nobroker.models import QueueControl, Schedule
 from tests.task_samples import add
 
@@ -88,6 +88,28 @@ class ClickTests(BrowserTestCase):
         for width in (768, 1024, 1280):
             page.set_viewport_size({"width": width, "height": 800})
             self.assertFalse(page.evaluate(TITLE_IS_OVERPRINTED), width)
+
+    def test_links_in_large_text_stay_below_the_breadcrumbs(self):
+        page = self.open("nobroker_queuecontrol_changelist", user=root())
+        # As a browser's minimum font size does, this leaves 1rem as it is.
+        page.locator(".nobroker-nav").evaluate("nav => nav.style.fontSize = '24px'")
+        above, links = (
+            page.locator(name).bounding_box() for name in (".breadcrumbs", ".nobroker-pages")
+        )
+        self.assertGreaterEqual(links["y"], above["y"] + above["height"])
+        self.assertFalse(page.evaluate(TITLE_IS_OVERPRINTED))
+
+    def test_reload_after_a_colleagues_edit_shows_both_texts(self):
+        job = Queue().enqueue(1)
+        page = self.open("nobroker_job_payload", job.pk, user=root())
+        page.get_by_label("Payload as JSON").fill('"mine"')
+        transitions.edit(Queue().jobs, payload_text='"theirs"')
+        page.get_by_role("button", name="Preview changes").click()
+        page.get_by_role("button", name="Reload the current payload").click()
+        self.see(page.get_by_label("Your text")).to_have_value('"mine"')
+        self.see(page.get_by_label("Payload as JSON")).to_have_value('"theirs"')
+        page.get_by_role("button", name="Preview changes").click()
+        self.see(page.get_by_text("Review changes")).to_be_visible()
 
     def test_back_after_saving_a_payload_opens_the_form(self):
         page = self.open("nobroker_job_payload", Queue().enqueue(1).pk, user=root())

@@ -18,7 +18,8 @@ class AdminPageTests(SimpleTestCase):
             for codename, _ in model._meta.permissions
         }
         described = {cell for cell in page(PAGE).first_cells if cell.startswith("nobroker.")}
-        self.assertEqual(described, {*own, "nobroker.view_job"})
+        defaults = {"nobroker.view_job", "nobroker.add_schedule", "nobroker.change_schedule"}
+        self.assertEqual(described, own | defaults)
 
     def test_page_states_the_scan_limit(self):
         self.assertIn(f"the newest {scanning.LOOKED_THROUGH:,} jobs", page(PAGE).text)

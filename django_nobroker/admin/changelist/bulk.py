@@ -9,7 +9,7 @@ so an action covers the whole cause even if its confirmation could only estimate
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -25,21 +25,18 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, ngettext_lazy
 
 from ...exceptions import NobrokerError
-from ...models import Job, JobQuerySet, QueueControl, State
+from ...models import Job, JobQuerySet, State
 from ...models.membership import Among
 from ...output.texts import printable
 from ...reports.errors import causes
-from ...reports.formatting import Moment, about, counted, instant, number
-from ...reports.jobs.cancellations import unwanted_note
+from ...reports.formatting import Moment, about, counted, number
+from ...reports.jobs.cancellations import count_unwanted, left_out_note, unwanted_warning
 from ...reports.jobs.states import stored_as
 from ...reports.search.word_search import WordSearch
-from ...transitions.unwanted import UNWANTED_DEAD
+from ...transitions.unwanted import UNWANTED, UNWANTED_DEAD
 from .. import staleness
 from ..activity import journal
-from ..operations import (
-    RETRY,
-    Operation,
-)
+from ..operations import RETRY, Operation, pauses
 from .examples import MAX_LISTED, Part, largest_parts, listed
 from .filters import ROW
 from .lists import JobListAdmin
@@ -98,8 +95,7 @@ def act(
         return redirect(request.get_full_path())
     plan = replace(plan, after=step.after, done=plan.done + step.changed)
     if ROW_BUTTON in request.POST:
-        _report_row(request, plan, plan.narrowed(jobs), only_job)
-        return redirect(request.get_full_path())
+        return _answer_row(pages, request, plan, plan.narrowed(jobs), only_job)
     if not step.is_over:
         return _progress(pages, request, operation, plan)
     if sample := pages.current_list(request).sample:
@@ -119,20 +115,23 @@ def _unchanged(
     return jobs
 
 
-def _scope(request: HttpRequest, parts: Sequence[Part]) -> str:
-    """Return the queues of a selection for the log, and the filters if it is a whole list."""
+def _scope(request: HttpRequest, parts: Sequence[Part], cause: str) -> str:
+    """Return the queues of a selection and the filters of its list, for the log."""
     queues = sorted({part.queue for part in parts})
     named = queues[:MOST_QUEUES]
     if len(queues) > MOST_QUEUES or len(parts) > MAX_LISTED:
         named.append("…")
     text = ngettext("queue %s", "queues %s", len(queues)) % ", ".join(named)
+    logged = {name: request.GET.get(name) for name in LOGGED_FILTERS}
+    logged["cause"] = cause and f"“{causes.without_data(cause)}”"
     filters = [
-        f"{name}={value if name in LOGGED_FILTERS else '…'}"
+        f"{name}={logged.get(name) or '…'}"
         for name, value in request.GET.items()
         if value and name not in NO_FILTERS
     ]
-    if filters and request.POST.get("select_across") == "1":
-        text += "; " + _("filter %s") % ", ".join(filters)
+    if filters:
+        is_whole = request.POST.get("select_across") == "1"
+        text += "; " + (_("filter %s") if is_whole else _("selected from %s")) % ", ".join(filters)
     # The log's line for an action ends with the first sentence.
     return printable(text).replace(". ", " ")
 
@@ -179,15 +178,23 @@ def coverage(pages: JobListAdmin, request: HttpRequest) -> dict[str, Any]:
 
 
 def _eligible(request: HttpRequest, jobs: JobQuerySet, operation: Operation) -> JobQuerySet:
-    if operation is RETRY and ROW_BUTTON not in request.POST:
+    if operation is RETRY and not _is_for_one_job(request):
         jobs = jobs.exclude(UNWANTED_DEAD)
     return operation.among(jobs.filter(stored_as(operation.states)))
+
+
+def _is_for_one_job(request: HttpRequest) -> bool:
+    is_ticked = request.POST.get("select_across") != "1"
+    return is_ticked and len(request.POST.getlist(ACTION_CHECKBOX_NAME)) == 1
 
 
 def _ask(
     pages: JobListAdmin, request: HttpRequest, jobs: JobQuerySet, operation: Operation
 ) -> HttpResponse | None:
-    left_out = unwanted_note(jobs) if operation is RETRY else ""
+    left_out, unwanted = count_unwanted(jobs) if operation is RETRY else (0, 0)
+    if _is_for_one_job(request):
+        unwanted += left_out
+        left_out = 0
     jobs = _eligible(request, jobs, operation)
     is_ticked = request.POST.get("select_across") != "1"
     if is_ticked and operation.loses and not operation.allows_stale_page:
@@ -195,17 +202,19 @@ def _ask(
     plan = plan_for(operation.name, jobs)
     if not plan.count:
         text = _("“%(what)s” does not apply to any of the selected jobs.")
-        hint = left_out or operation.instead
+        hint = left_out_note(left_out) or operation.instead
         messages.warning(request, f"{text % {'what': operation.label}} {hint}".strip())
         return redirect(url) if (url := _causes_url(pages, request)) else None
     if sample := pages.current_list(request).sample:
         count = sample.estimate(plan.count)
+        left_out = left_out and sample.estimate(left_out)
         plan = plan_for(operation.name, _eligible(request, sample.jobs, operation))
         plan = replace(plan, count=count, is_estimate=True)
         if plan.last_end and len(plan.ids) > causes.SAMPLE and not request.GET.get(SEARCH_VAR):
             # The finish times keep later jobs out, and a long list slows down every step.
             plan = replace(plan, ids=())
-    ticked = len(request.POST.getlist(ACTION_CHECKBOX_NAME))
+    plan = replace(plan, unwanted=unwanted, left_out=left_out)
+    ticked = len(request.POST.getlist(ACTION_CHECKBOX_NAME)) - left_out
     if is_ticked and ticked > plan.count:
         some = ngettext_lazy(
             "%(count)s selected job will be skipped because this action does not apply to it.",
@@ -213,7 +222,7 @@ def _ask(
             "number",
         )
         messages.info(request, f"{counted(some, ticked - plan.count)} {operation.instead}".strip())
-    return _question(pages, request, jobs, operation, plan, operation.form(), left_out)
+    return _question(pages, request, jobs, operation, plan, operation.form())
 
 
 def _question(
@@ -223,22 +232,24 @@ def _question(
     operation: Operation,
     plan: Plan,
     form: forms.Form,
-    left_out: str = "",
 ) -> HttpResponse:
     parts = largest_parts(plan.narrowed(jobs))
-    scope = signing.dumps(_scope(request, parts) if plan.count > 1 else "", salt=__name__)
+    cl = pages.current_list(request)
+    scope = signing.dumps(_scope(request, parts, cl.cause) if plan.count > 1 else "", salt=__name__)
     count = None if plan.is_estimate else plan.count
     mix = read_causes(pages, request, plan.narrowed(jobs), plan.count)
-    examples = _abridged(plan, pages.current_list(request).search, mix.examples).narrowed(jobs)
+    examples = _abridged(plan, cl.search, mix.examples).narrowed(jobs)
+    left_out = left_out_note(plan.left_out, is_estimate=plan.is_estimate)
     context = {
         **operation.asked(plan.count, is_estimate=plan.is_estimate),
         **coverage(pages, request),
         "is_estimate": plan.is_estimate,
-        "pauses": _pauses(jobs.db, {part.queue for part in parts}) if operation.starts else [],
+        "pauses": pauses(jobs.db, {part.queue for part in parts}) if operation.starts else [],
         **_period(plan, jobs),
         **listed(pages, request, examples, count, parts, mix),
         "summary": operation.note(plan.narrowed(jobs)),
         "caution": f"{left_out} {operation.consequences(plan.narrowed(jobs))}".strip(),
+        "overruled": unwanted_warning(plan.unwanted),
         "form": form,
         "causes_url": _causes_url(pages, request),
         "is_from_causes": "from_causes" in request.POST,
@@ -281,14 +292,14 @@ def _progress(
     pages: JobListAdmin, request: HttpRequest, operation: Operation, plan: Plan
 ) -> HttpResponse:
     """Render the progress page, which submits the next step."""
-    scope = request.POST.get(SCOPE, "")
+    kept = {name: request.POST[name] for name in (SCOPE, staleness.WARNED) if name in request.POST}
     context = {
         "title": operation.label,
         "plan": plan,
         "causes_url": _causes_url(pages, request),
         "done": number(plan.done),
         "count": about(plan.count) if plan.is_estimate else number(plan.count),
-        "fields": answer_fields(request, operation.action, plan=plan.signed(), scope=scope),
+        "fields": answer_fields(request, operation.action, plan=plan.signed(), **kept),
         "back": request.get_full_path(),
     }
     return pages.render(request, "progress", context)
@@ -300,6 +311,11 @@ def _report(
     if plan.done:
         done = operation.result(left.db, plan.ids, plan.done, only_job, plan.doomed)
         messages.success(request, done)
+    if plan.left_out:
+        messages.warning(request, left_out_note(plan.left_out, is_estimate=plan.is_estimate))
+    if operation.starts and not staleness.was_warned(request):
+        # These were cancelled by code after the confirmation was shown.
+        left = left.exclude(UNWANTED)
     refused = left.count() if plan.skipped and operation.refusal else 0
     if refused:
         text = ngettext_lazy(
@@ -321,31 +337,17 @@ def _report(
         messages.warning(request, counted(text, plan.skipped - refused - repeated))
 
 
-def _report_row(request: HttpRequest, plan: Plan, left: JobQuerySet, job: Job | None) -> None:
-    """Report the retry of one row, with the caution that a confirmation would have shown."""
-    if not plan.done and left.exists():
+def _answer_row(
+    pages: JobListAdmin, request: HttpRequest, plan: Plan, left: JobQuerySet, job: Job | None
+) -> HttpResponse | None:
+    """Report the retry of one row, or ask for the confirmation that it has turned out to need."""
+    if plan.done and job:
+        messages.success(request, RETRY.result(left.db, plan.ids, 1, job))
+    elif left.filter(UNWANTED).exists():
+        return _ask(pages, request, left, RETRY)
+    elif left.exists():
         messages.warning(request, RETRY.refusal)
-        return
-    if not plan.done or job is None:
+    else:
         text = _("Nothing was done because job %s has already been retried, or has left this list.")
         messages.warning(request, text % f"#{plan.first_id}")
-        return
-    messages.success(request, RETRY.result(left.db, plan.ids, 1, job))
-    for pause in _pauses(left.db, [job.queue]):
-        messages.warning(request, pause)
-
-
-def _pauses(alias: str, queues: Iterable[str]) -> list[str]:
-    """Return a note for each of these queues that is paused."""
-    controls = QueueControl.objects.using(alias).filter(queue__in=queues)
-    return [_pause(control) for control in controls.order_by("queue")]
-
-
-def _pause(control: QueueControl) -> str:
-    text = _("Queue %(queue)s is paused.")
-    if control.paused_by:
-        text = _("%(who)s has paused queue %(queue)s.")
-    end = _("Its jobs will wait until it is resumed.")
-    if control.paused_until:
-        end = _("Its jobs will wait until %s.") % instant(control.paused_until)
-    return f"{text % {'queue': control.queue, 'who': control.paused_by}} {end}"
+    return redirect(request.get_full_path())

@@ -21,7 +21,7 @@ from django.utils.translation import gettext
 
 from ... import conf, sql
 from ...db.clock import monotonic
-from ...models import SETTLED, Job
+from ...models import Job
 from ...models.membership import Among
 from ...reports.errors import causes
 from ...reports.formatting import number
@@ -50,6 +50,7 @@ class PlainList:
 
     search = sample = toolbar = None
     is_cut = False
+    cause = ""
     coverage = Coverage()
 
     def __init__(self, pages: JobRows) -> None:
@@ -105,6 +106,8 @@ class JobList(ChangeList):
     until = 0.0
     # Set if only some of the jobs that may have the chosen cause were read.
     sample: Sample | None = None
+    # The text of that cause.
+    cause = ""
     search: WordSearch | None = None
     coverage = Coverage()
     # The searches to offer instead of this one.
@@ -211,7 +214,7 @@ class JobList(ChangeList):
     @property
     def live_url(self) -> str:
         """The URL that refreshes the unfinished jobs on this page; "" if there are none."""
-        ids = ",".join(str(job.pk) for job in self.result_list if job.state not in SETTLED)
+        ids = ",".join(str(job.pk) for job in self.result_list if cells.may_change(job))
         return ids and f"{self.model_admin.address('cells', model='job')}?ids={ids}"
 
     @property
@@ -346,6 +349,7 @@ class JobList(ChangeList):
             if selection.ticked is not None or selection.is_full_scan:
                 most = None
         has_cause = cause.select(found.db, ids, most, self.until)
+        self.cause = str(cause.lookup_choices[0][1])
         if len(has_cause) < len(ids):
             self.sample = Sample(found, len(ids), len(has_cause), max(has_cause))
         matching_ids = [pk for pk, matches in has_cause.items() if matches]

@@ -64,6 +64,9 @@ class Plan:
     # The jobs that are cancelled because they wait for these, and when the first step began.
     doomed: int = 0
     begun: str = ""
+    # The jobs that the project's code has cancelled: those among these, and those left out.
+    unwanted: int = 0
+    left_out: int = 0
     # When it was made: as in `staleness`, and by the database's clock in ISO format.
     shown_at: str = ""
     read_at: str = ""

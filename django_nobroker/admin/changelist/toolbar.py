@@ -11,8 +11,9 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from ... import conf
 from ...models import SETTLED, DeadLetter
-from ...reports.formatting import number
+from ...reports.formatting import duration, number
 from ...reports.jobs.states import AWAITING, FAILING, STATUS_FILTERS, Status
 from ...reports.search.selection import is_empty_range
 from ...reports.search.word_search import MOST_CHARACTERS, MOST_WORDS
@@ -153,6 +154,23 @@ class Toolbar(NamedTuple):
         if self.cl.searches_attempts:
             return _("Searched IDs, subjects, tasks, arguments and the errors of all attempts.")
         return _("Searched IDs, subjects, tasks, arguments and the last error.")
+
+    @property
+    def retention(self) -> str:
+        """Why a finished job may be missing from an empty list, or ""."""
+        settings, params = conf.current(), self.cl.params
+        queues = [settings.defaults, *settings.queues.values()]
+        if "queue" in params:
+            queues = [settings.options(params["queue"])]
+        periods = {options.keep_done for options in queues}
+        limited = [seconds for seconds in periods if seconds is not None]
+        if not limited or params.get("state") not in (None, Status.DONE, Status.CANCELLED):
+            return ""
+        if len(periods) > 1:
+            text = _("Depending on their queue, done jobs are deleted after as little as %s.")
+        else:
+            text = _("Done and cancelled jobs are deleted after %s.")
+        return text % duration(min(limited))
 
     @property
     def looser_url(self) -> str:

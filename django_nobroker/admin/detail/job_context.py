@@ -28,6 +28,7 @@ from ...reports.jobs.reasons import explain, obstacles, runs_long
 from ...reports.jobs.states import status_of
 from ...reports.jobs.summaries import MAX_FETCHED, crash_note
 from ...transitions import termination
+from ...transitions.unwanted import is_unwanted
 from ...values.failures import MAX_TRACEBACK
 from ...values.keys import whole_number_in
 from ..annotated import TimedJob
@@ -71,6 +72,7 @@ def context_of(pages: BaseJobPage, request: HttpRequest, job: TimedJob) -> dict[
         **history,
         "is_live": is_stopping or history["is_live"],
         "is_stopping": is_stopping,
+        "is_unwanted": is_unwanted(job),
         "call": _call(job),
         "ended": moment(job.finished_at, now),
         "graph": graphs.drawing(pages, graph),

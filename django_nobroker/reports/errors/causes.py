@@ -41,6 +41,8 @@ MOST_WORDS = 80
 MOST_VARIABLES = 400
 # The characters of a pattern that are shown. HTTP clients name the cause at the end of a long line.
 MAX_PATTERN = 400
+# The same for the activity log.
+MAX_LOGGED = 120
 
 # Words also end at brackets and quotes, as in JSON, and at scripts that are written without spaces.
 _ENDS = r"""\s"'`,;()<>\[\]{}\u0e00-\u0eff\u2e80-\ud7af\uff00-\uffef"""
@@ -64,6 +66,7 @@ _START = rf"(?:(?<![^{_ENDS}])|(?=/))(?!(?<=\n)[A-Z]\w*+:)"
 _VARIABLE = f"{_START}(?:({_VALUE})|({_NAME}))"
 # A status, an errno or an exit code.
 _CODE = re.compile(r"[^\d/@]*+\d{1,3}\W*")
+_NUMBER = re.compile(r"\d{1,3}\W*")
 _HTTP_ERROR = re.compile(r"\D*+[45]\d\d\W*")
 # The words before a position, and after an amount. Such numbers are no codes.
 _POSITION = re.compile(r"\b(?:line|column|char|position|row|index) $", re.IGNORECASE)
@@ -133,6 +136,15 @@ def by_group(
         group: tally((pk, lines.pop(pk)) for pk in ids if pk in lines)
         for group, ids in groups.items()
     }
+
+
+def without_data(text: str) -> str:
+    """Return the start of a cause's text without values and names, which may be personal data.
+
+    A status, an errno or an exit code stays.
+    """
+    blanked = re.sub(_VARIABLE, lambda word: word[0] if _NUMBER.fullmatch(word[0]) else "…", text)
+    return blanked if len(blanked) <= MAX_LOGGED else f"{blanked[:MAX_LOGGED]}…"
 
 
 def like(example: Job, jobs: JobQuerySet, most: int | None = None) -> Cause:
