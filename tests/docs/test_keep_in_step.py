@@ -40,9 +40,6 @@ def import_changes(account):
 """
 FILES = {"shop.models": MODELS, "shop.search": SEARCH, "shop.crm": CRM}
 SETTINGS = """
-from tests.docs.bad_day.faults import CrashMiddleware
-
-CrashMiddleware.allows_shared_calls = True
 NOBROKER["BACKOFF"] = [3600]
 """
 

@@ -23,6 +23,7 @@ The events:
 - A replica lags: `with self.lagging_replica():`. A row commits late: create it after the job has
   run, with an earlier `pk` and time.
 - A row changes: between `self.work()` and `self.settle()`, or in `service.meanwhile(function)`.
+  To cancel the running job there, or take its lease, use `stories/elsewhere.py`.
 - The project always has a custom user model with UUID keys. Add `UUID_KEY` to a model of yours.
 - Two tenants have the same IDs: `play(tenants=True)`, and `for name in self.tenants():`.
 - The service refuses for good: `service.refuse(error)`.

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 class CrashMiddleware:
     """Loses the outcome of each job's first complete run, as a worker's crash would."""
 
+    allows_shared_calls = True
     # The IDs of the jobs that have crashed, or None while no job should.
     crashed = None
 
