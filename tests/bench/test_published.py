@@ -97,8 +97,8 @@ class ManualTests(SimpleTestCase):
             "docs/explanation/benchmarks.md": [
                 *traffic("ordinary"),
                 workflows.table(stored("workflows")),
-                items.table(stored("items")),
             ],
+            "benchmarks/results/items.md": [items.table(stored("items"))],
             "benchmarks/results/ordinary.md": traffic(
                 "ordinary-mysql", "ordinary-sqlite", "limits-4", "limits-10"
             ),

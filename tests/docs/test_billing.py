@@ -47,10 +47,10 @@ WITH_SCHEMA = {
 
 class BillingTests(GuideTestCase):
     @tag("any-database")
-    def test_guides_own_test_and_the_stories_of_one_site(self):
+    def test_stories_of_one_site(self):
         self.paste("periodic-jobs", files=FILES)
         self.manage("makemigrations", "shop")
-        self.assertIn("Ran 10 tests", self.manage("test", "shop", f"{STORIES}.OneSite"))
+        self.assertIn("Ran 10 tests", self.manage("test", f"{STORIES}.OneSite"))
 
     @tag("faults")
     @skipUnless(connection.vendor == "postgresql", "django-tenants needs PostgreSQL")

@@ -17,7 +17,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import Job, LeaseLost, Limit, Queue, QueueError
 from django_nobroker.transitions import settle
-from tests.docs.pages import page
+from tests.docs.pages import DOCS
 from tests.support.processes import alone, spawn
 from tests.support.work import DEADLINE, work
 
@@ -107,9 +107,7 @@ class CallTests(TestCase):
             async_to_sync(Queue().alease)()
 
     async def test_consumer_of_the_manual_settles_jobs(self):
-        blocks = page("docs/how-to/other-programs.md").blocks
-        [block] = [one for one in blocks if one.file == "shop.consumer"]
-        exec(block.text, names := {})
+        exec((DOCS / "how-to/workers/consumer.py").read_text("utf-8"), names := {})
         names["asyncio"] = mock.Mock(
             Event=asyncio.Event, wait_for=asyncio.wait_for, **{"sleep.side_effect": EOFError}
         )

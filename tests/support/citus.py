@@ -9,7 +9,6 @@ tables stay on the coordinator.
 """
 
 import os
-import re
 from contextlib import closing
 from unittest import skipIf
 
@@ -18,7 +17,7 @@ from django.db.utils import ConnectionHandler
 
 from .processes import ROOT
 
-GUIDE = ROOT / "docs" / "how-to" / "citus.md"
+SCRIPTS = ROOT / "docs" / "how-to" / "citus"
 # The host and port of each worker node. The list is empty unless the suite runs on Citus.
 WORKERS = [
     address.strip().rsplit(":", 1)
@@ -48,11 +47,10 @@ def form_cluster(coordinator, workers):
 
 
 def follow_guide(coordinator, *, move_jobs):
-    """Run the guide's statements, which add all tables to Citus and then move the job tables."""
-    add, move = re.findall(r"```sql citus \w+\n(.*?)```", GUIDE.read_text("utf-8"), re.DOTALL)
-    execute(coordinator, add)
+    """Run the guide's scripts, which add all tables to Citus and then move the job tables."""
+    execute(coordinator, (SCRIPTS / "add-tables.sql").read_text("utf-8"))
     if move_jobs:
-        execute(coordinator, move)
+        execute(coordinator, (SCRIPTS / "move-jobs.sql").read_text("utf-8"))
 
 
 def worker_nodes():

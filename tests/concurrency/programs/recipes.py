@@ -11,7 +11,7 @@ import sys
 
 import django
 
-from tests.docs.pages import page
+from tests.docs.pages import DOCS, page
 
 from . import scene
 
@@ -68,9 +68,7 @@ def hourly():
 
 def consumer():
     django.setup()
-    blocks = page("docs/how-to/other-programs.md").blocks
-    [block] = [one for one in blocks if one.file == "shop.consumer"]
-    exec(block.text, names := {})
+    exec((DOCS / "how-to/workers/consumer.py").read_text("utf-8"), names := {})
     asyncio.run(names["consume"](lambda payload: asyncio.to_thread(work)))
 
 

@@ -52,6 +52,11 @@ class Story(TestCase):
 
 
 class OneSite(Story):
+    def test_year_that_begins_on_the_31st(self):
+        subscribe(at(1, 31))
+        days = [31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
+        self.assert_paid(at(12, 31, 12), *(f"{n:02}-{day}" for n, day in enumerate(days, 1)))
+
     def test_job_runs_again_days_later(self):
         subscribe(at(1, 20))
         until(at(1, 20))
