@@ -12,7 +12,7 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage
 from django.test import Client
 
-from django_nobroker import Job
+from django_nobroker import Job, transitions
 from django_nobroker.testing import run_interrupted
 from tests.docs.bad_day.story import Story
 
@@ -202,6 +202,14 @@ class Exports(Contacts):
         with mock.patch.object(FileSystemStorage, "open", side_effect=PermissionError):
             self.settle(dead=1)
         Job.objects.dead().retry()
+        self.settle()
+        self.assertEqual((exported(export), stored()), (emails("ann"), ["exports", "uploads"]))
+
+    def test_restart_from_the_beginning_leaves_no_parts(self):
+        export = self.export()
+        with mock.patch.object(FileSystemStorage, "open", side_effect=PermissionError):
+            self.settle(dead=1)
+        transitions.restart(Job.objects.dead())
         self.settle()
         self.assertEqual((exported(export), stored()), (emails("ann"), ["exports", "uploads"]))
 

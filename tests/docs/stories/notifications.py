@@ -89,6 +89,20 @@ class Mails(Forum):
             tasks.mail_unread(self.subscription)
         self.assertEqual(mailed(), [["a"]])
 
+    def test_replica_lacks_the_subscription(self):
+        with self.lagging_replica():
+            post("a")
+        self.settle()
+        self.assertEqual(mailed(), [["a"]])
+
+    def test_user_who_waits_to_be_erased_gets_no_mail(self):
+        post("a")
+        tasks.send_digest.enqueue(str(self.aiko.pk))
+        self.aiko.is_active = False
+        self.aiko.save()
+        self.settle()
+        self.assertEqual(mailed(), [])
+
     def test_job_runs_twice(self):
         post("a")
         with self.each_job_twice():
