@@ -316,6 +316,12 @@ class TruthTests(Case):
         [row] = self.client.get(f"{JOBS}log/").context["rows"]
         self.assertIn("cause=“API returned 503 for …, user '…'”", row["line"].what)
 
+    def test_log_has_no_name_from_a_cause(self):
+        dead(2, last_error="Ann Smith (asmith, 山田): connection refused with 503")
+        self.confirm(self.press(self.client.get(CAUSES), 'value="retry"'))
+        [row] = self.client.get(f"{JOBS}log/").context["rows"]
+        self.assertIn("cause=“… (…, …): connection refused with 503”", row["line"].what)
+
     def test_empty_search_says_when_done_jobs_are_deleted(self):
         own = {"QUEUES": {"mail": {"KEEP_DONE": 3600}}}
         for options, query, said in (

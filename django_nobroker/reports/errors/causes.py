@@ -9,11 +9,14 @@ A cause can be discarded as a whole, so a rule that is in doubt splits rather th
 
 from __future__ import annotations
 
+import errno
 import math
+import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
+from http import HTTPStatus
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
@@ -43,6 +46,12 @@ MOST_VARIABLES = 400
 MAX_PATTERN = 400
 # The same for the activity log.
 MAX_LOGGED = 120
+# The log keeps these words, and those of the HTTP statuses and the operating system's errors.
+LOGGED_WORDS = (
+    "api http smtp ssl tls dns url json status code response returned failed missing expired "
+    "declined rejected rate limit database deadlock lock locked account card token certificate "
+    "user other causes jobs left the an and with from on at was has"
+)
 
 # Words also end at brackets and quotes, as in JSON, and at scripts that are written without spaces.
 _ENDS = r"""\s"'`,;()<>\[\]{}\u0e00-\u0eff\u2e80-\ud7af\uff00-\uffef"""
@@ -67,6 +76,8 @@ _VARIABLE = f"{_START}(?:({_VALUE})|({_NAME}))"
 # A status, an errno or an exit code.
 _CODE = re.compile(r"[^\d/@]*+\d{1,3}\W*")
 _NUMBER = re.compile(r"\d{1,3}\W*")
+# A word in any script, with its combining marks.
+_WORD = re.compile(r"[^\s!-/:-@\[-`{-~…–]+")
 _HTTP_ERROR = re.compile(r"\D*+[45]\d\d\W*")
 # The words before a position, and after an amount. Such numbers are no codes.
 _POSITION = re.compile(r"\b(?:line|column|char|position|row|index) $", re.IGNORECASE)
@@ -139,11 +150,19 @@ def by_group(
 
 
 def without_data(text: str) -> str:
-    """Return the start of a cause's text without values and names, which may be personal data.
+    """Return the start of a cause's text with only its codes and the common words of errors.
 
-    A status, an errno or an exit code stays.
+    Any other word may be a person's name, which the log would keep after `forget()`.
     """
+    phrases = [LOGGED_WORDS, *map(os.strerror, errno.errorcode)]
+    phrases += [status.phrase for status in HTTPStatus]
+    common = set(_WORD.findall(" ".join(phrases).lower()))
+
+    def blank(word: re.Match[str]) -> str:
+        return word[0] if word[0].lower() in common or _NUMBER.fullmatch(word[0]) else "…"
+
     blanked = re.sub(_VARIABLE, lambda word: word[0] if _NUMBER.fullmatch(word[0]) else "…", text)
+    blanked = re.sub("…( …)+", "…", _WORD.sub(blank, blanked))
     return blanked if len(blanked) <= MAX_LOGGED else f"{blanked[:MAX_LOGGED]}…"
 
 
