@@ -25,6 +25,13 @@ class QueueListTests(PageTestCase):
         self.assertEqual(self.shown("job/?queue=mail&state=ready&depth=all"), (ids, False))
         self.assertEqual(self.shown("job/?queue=mail&state=scheduled"), ([later.pk], False))
 
+    @mock.patch.object(scanning, "LOOKED_THROUGH", 3)
+    def test_newer_retries_do_not_hide_a_scheduled_job(self):
+        reminder = Queue("mail").enqueue(1, delay=60)
+        Queue("mail").enqueue_many(range(4), delay=60)
+        Job.objects.exclude(pk=reminder.pk).update(attempts=1)
+        self.assertEqual(self.shown("job/?queue=mail&state=scheduled"), ([reminder.pk], False))
+
     def test_dead_letters_by_age(self):
         start = datetime(2026, 1, 1, tzinfo=UTC)
         jobs = [
