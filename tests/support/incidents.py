@@ -148,14 +148,14 @@ class Scenes:
 
     def offline_before_expiry(self):
         self.awaiting_recovery()
-        Job.objects.update(lease_expires_at=Ahead(HOUR))
+        Job.objects.update(lease_expires_at=Ahead(HOUR), leased_by="secret-worker")
         WorkerProcess.objects.create(
             identity="secret-worker", queues="*", heartbeat_at=Ahead(-HOUR)
         )
 
     def own_consumer(self):
         self.offline_before_expiry()
-        WorkerProcess.objects.update(queues="other")
+        Job.objects.update(leased_by="secret-consumer")
         WorkerProcess.objects.create(identity="secret-online", queues="other")
 
     def dead_blocker(self):
