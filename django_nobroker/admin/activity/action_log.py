@@ -26,7 +26,7 @@ from ...tasks.databases import job_databases
 from ...values.keys import whole_number_in
 from .. import databases
 from ..base import sees_secrets
-from .journal import MOST_READ, as_shown, as_written, masked_name
+from .journal import MOST_READ, as_shown, as_written, masked_name, stored_entries
 
 if TYPE_CHECKING:
     from ..detail.job_page import JobPage
@@ -100,7 +100,7 @@ def log_view(pages: JobPage, request: HttpRequest) -> HttpResponse:
     models: list[Any] = [one for one in LOGGED if pages.admin_site.is_registered(one)]
     models.append(KeyControl)
     types = ContentType.objects.get_for_models(*models)
-    entries = LogEntry.objects.filter(content_type__in=types.values()).order_by("-pk")
+    entries = stored_entries().filter(content_type__in=types.values()).order_by("-pk")
     if prefix := databases.prefix():
         entries = entries.filter(object_id__startswith=prefix)
     else:

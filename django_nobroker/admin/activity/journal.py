@@ -89,11 +89,16 @@ def changed_since(request: HttpRequest, model: type[Model], timestamp: str) -> s
     return {str(pk).removeprefix(prefix) for pk in ids}
 
 
+def stored_entries() -> QuerySet[LogEntry]:
+    """Return the whole log. A replica may lack the change that a colleague has just made."""
+    return LogEntry.objects.using(router.db_for_write(LogEntry))
+
+
 def _recent(model: type[Model]) -> QuerySet[LogEntry]:
     # No index finds entries by their object or their time.
-    newest = LogEntry.objects.order_by("-pk").values("pk")[:1]
+    newest = stored_entries().order_by("-pk").values("pk")[:1]
     content_type = ContentType.objects.get_for_model(model)
-    return LogEntry.objects.filter(pk__gt=Subquery(newest) - MOST_READ, content_type=content_type)
+    return stored_entries().filter(pk__gt=Subquery(newest) - MOST_READ, content_type=content_type)
 
 
 def stored_time(time: datetime) -> str:

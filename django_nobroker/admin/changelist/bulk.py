@@ -202,8 +202,8 @@ def _ask(
     plan = plan_for(operation.name, jobs)
     if not plan.count:
         text = _("“%(what)s” does not apply to any of the selected jobs.")
-        hint = left_out_note(left_out) or operation.instead
-        messages.warning(request, f"{text % {'what': operation.label}} {hint}".strip())
+        refusal = f"{text % {'what': operation.label}} {operation.instead}".strip()
+        messages.warning(request, left_out_note(left_out) or refusal)
         return redirect(url) if (url := _causes_url(pages, request)) else None
     if sample := pages.current_list(request).sample:
         count = sample.estimate(plan.count)
