@@ -18,7 +18,8 @@ class AdminPageTests(SimpleTestCase):
             for codename, _ in model._meta.permissions
         }
         described = {cell for cell in page(PAGE).first_cells if cell.startswith("nobroker.")}
-        defaults = {"nobroker.view_job", "nobroker.add_schedule", "nobroker.change_schedule"}
+        defaults = {f"nobroker.{verb}_schedule" for verb in ("add", "change", "delete")}
+        defaults.add("nobroker.view_job")
         self.assertEqual(described, own | defaults)
 
     def test_page_states_the_scan_limit(self):
