@@ -9,7 +9,7 @@ from unittest import skipUnless
 from django.test import tag
 
 from .bad_day.site import UUID_KEY, BadDayTestCase
-from .pages import page
+from .pages import DOCS, page
 from .pasting import blocks_until, paste
 from .project import change
 
@@ -90,6 +90,7 @@ class RecipeTests(BadDayTestCase):
             f"{app}.models": f"from django.db import models\n{source}"
             for app, source in MODELS.items()
         }
+        files["shop.consumer"] = (DOCS / "how-to/workers/consumer.py").read_text("utf-8")
         for guide in guides:
             files |= pasted(guide)
         apps = ["shop", "django_tasks_db", *map(app_of, guides)]
