@@ -5,6 +5,7 @@ from unittest import skipUnless
 from django.db import connection
 from django.test import tag
 
+from .bad_day.site import CUSTOMERS, TENANTS
 from .project import GuideTestCase
 
 STORIES = "tests.docs.billing.stories"
@@ -21,23 +22,7 @@ class Subscription(models.Model):
     end = models.DateTimeField(null=True)
 """,
 }
-CUSTOMERS = """
-from django_tenants.models import DomainMixin, TenantMixin
-
-class Customer(TenantMixin): ...
-
-class Domain(DomainMixin): ...
-"""
-TENANTS = """
-INSTALLED_APPS += ["django_tenants"]
-TENANT_APPS = ["shop"]
-SHARED_APPS = [app for app in INSTALLED_APPS if app != "shop"]
-TENANT_MODEL = "customers.Customer"
-TENANT_DOMAIN_MODEL = "customers.Domain"
-DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
-DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
-NOBROKER["MIDDLEWARE"] = ["django_nobroker.middleware.DjangoTenantsMiddleware"]
-"""
+SETTINGS = 'DATABASE_ROUTERS = []\nNOBROKER["MIDDLEWARE"] = []' + TENANTS.format(apps=["shop"])
 # What the guide's comment tells a site with django-tenants to change.
 WITH_SCHEMA = {
     "billing:{sub.pk}": "billing:{connection.schema_name}:{sub.pk}",
@@ -57,6 +42,6 @@ class BillingTests(GuideTestCase):
     def test_two_tenants_with_the_same_ids(self):
         apps = ["shop", "customers"]
         files = FILES | {"customers.models": CUSTOMERS}
-        self.paste("periodic-jobs", apps, files=files, settings=TENANTS, changes=WITH_SCHEMA)
+        self.paste("periodic-jobs", apps, files=files, settings=SETTINGS, changes=WITH_SCHEMA)
         self.manage("makemigrations", *apps)
         self.assertIn("Ran 1 test", self.manage("test", f"{STORIES}.TwoTenants"))
