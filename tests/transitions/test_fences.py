@@ -7,7 +7,7 @@ rows that differ in their fences or values.
 from unittest import mock
 
 from django.db import transaction
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, tag
 
 from django_nobroker import LeaseLost, Queue, transitions
 from django_nobroker.models import Attempt, Job
@@ -120,6 +120,11 @@ class FenceTests(ShapeTestCase):
         self.for_each_shape(check, every, -1, False)
 
     def test_ack_stores_the_result_of_each_held_job(self):
+        self.check_move(ack, "done", lambda row: int(row["result"]))
+
+    @tag("dialect")
+    @mock.patch("django_nobroker.sql.mysql.ROWS_PER_RUN", 1)
+    def test_ack_of_several_runs_of_alike_rows(self):
         self.check_move(ack, "done", lambda row: int(row["result"]))
 
     def test_nack_stores_the_delay_of_each_held_job(self):
