@@ -13,6 +13,7 @@ from ..db.clock import monotonic
 from ..exceptions import timed_out
 from ..interrupts import Limits, may_raise_at_signal
 from ..models import Job
+from ..values import metadata
 from ..worker.runtime.process import can_interrupt_this_thread
 from .app import get_app, get_task, setting
 
@@ -27,7 +28,7 @@ class HardTimeLimit(BaseException):
 def of(job: Job) -> tuple[float | None, float | None]:
     """Return the hard and the soft time limit of a job, in seconds."""
     task = get_task(job.task)
-    hard, soft = job.system_metadata.get("time_limits", (None, None))
+    hard, soft = job.system_metadata.get(metadata.TIME_LIMITS, (None, None))
     hard = float(hard or task.time_limit or setting(get_app(), "task_time_limit") or 0)
     soft = float(soft or task.soft_time_limit or setting(get_app(), "task_soft_time_limit") or 0)
     hard = hard or (soft + CLEANUP_TIME if soft else 0)

@@ -23,6 +23,7 @@ from ..gates import Gates, Rate
 from ..models import Job, JobQuerySet, State
 from ..models.tickets import TASK_TICKETS, Ticket
 from ..transitions.enqueue_options import EnqueueOptions
+from ..values import metadata
 from . import CANNOT_CONSUME, chords, control, messages, outbox
 from .app import acks_early, get_app
 from .connections import NEVER, retrying
@@ -229,7 +230,7 @@ def _options(queue: str, message: dict[str, Any]) -> EnqueueOptions:
         max_attempts=1 if task and acks_early(task) else attempts,
         gates=_gates(name),
         # A worker needs them before it loads the payload.
-        system_metadata={"time_limits": limits} if any(limits) else None,
+        system_metadata={metadata.TIME_LIMITS: limits} if any(limits) else None,
     )
 
 

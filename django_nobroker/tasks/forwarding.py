@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_nobroker")
 
 OPTION = "FORWARD_TO"
-# The key in a job's system metadata.
-FORWARDED = "forwarded"
 # The time limit for forwarding, in seconds, unless the queue has a TIMEOUT.
 TIMEOUT = 30.0
 # The fields of a result that come from the other backend.
@@ -192,13 +190,13 @@ def _inverts_priorities(backend: Any) -> bool:
 
 def metadata_with_place(job: Job, alias: str, result_id: str) -> str | None:
     """Return the metadata column for a job whose task was forwarded."""
-    place = {FORWARDED: {"backend": alias, "id": result_id}}
+    place = {metadata.FORWARDED: {"backend": alias, "id": result_id}}
     return metadata.encode(job.metadata, job.system_metadata | place)
 
 
 def place_of(job: Job) -> tuple[str, str] | None:
     """Return the backend that a job's task was forwarded to and its ID there, or None."""
-    match job.system_metadata.get(FORWARDED):
+    match job.system_metadata.get(metadata.FORWARDED):
         case {"backend": str(alias), "id": str(result_id)}:
             return alias, result_id
     # Release 0.2 stored it in the result column. No return value starts with a space.

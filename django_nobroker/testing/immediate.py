@@ -27,6 +27,7 @@ from ..tasks import calls, typed
 from ..values import metadata
 from ..values.arguments import checked_expires
 from ..values.failures import original_error
+from ..values.metadata import DEAD_JOB
 
 if TYPE_CHECKING:
     from ..models import Batch, Job, Step
@@ -207,8 +208,6 @@ class ImmediateBackend(NobrokerBackend):
         self._run_with_hook(result)
 
     def _run_with_hook(self, result: Any) -> None:
-        from ..transitions.on_dead import DEAD_JOB
-
         before = _in_task.set(True)
         try:
             self._run(result)
@@ -219,7 +218,6 @@ class ImmediateBackend(NobrokerBackend):
 
     def _on_dead(self, hook: Task[..., Any] | str | None, dead_id: int) -> None:
         from ..queue import Queue
-        from ..transitions.on_dead import DEAD_JOB
 
         if isinstance(hook, str):
             Queue(hook, using=self.database).enqueue({"id": dead_id})

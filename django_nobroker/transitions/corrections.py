@@ -14,7 +14,6 @@ from django.db import transaction
 from .. import conf
 from ..masking.redaction import Redactor
 from ..models import Attempt, Job, Step
-from ..policies import TIMEOUT
 from ..tasks.secrets import secret_positions
 from ..values import metadata
 from . import logs
@@ -56,9 +55,9 @@ def correct(
             if not edit(jobs, payload_text=payload_text, run_now=run_now):
                 return False
             if timeout is not None:
-                system = {**row.system_metadata, TIMEOUT: timeout}
+                system = {**row.system_metadata, metadata.TIMEOUT: timeout}
                 if not timeout:
-                    del system[TIMEOUT]
+                    del system[metadata.TIMEOUT]
                 jobs.update(metadata_text=metadata.encode(row.metadata, system))
             if restart:
                 logs.before_restart(alias, [job.pk])

@@ -20,7 +20,7 @@ from ..exceptions import QueueError, SerializationError
 from ..gates import Gates, override
 from ..middleware import chain, owners
 from ..models import Job, tenants
-from ..policies import ON_DEAD, TIMEOUT, checked_attempts, checked_limit, policy_of
+from ..policies import checked_attempts, checked_limit, policy_of
 from ..tasks import forwarding
 from ..values import metadata
 from ..values.arguments import (
@@ -145,9 +145,9 @@ def task_options(task: Task[..., Any], /, **overrides: Any) -> EnqueueOptions:
     # A Task that was made for another backend lacks the fields of JobTask.
     expires = getattr(task, "expires", None)
     own_gates = getattr(task, "gates", None)
-    system: dict[str, Any] = {ON_DEAD: policy.hook} if policy.on_dead else {}
+    system: dict[str, Any] = {metadata.ON_DEAD: policy.hook} if policy.on_dead else {}
     if timeout := checked_limit(getattr(task, "timeout", None), "timeout"):
-        system[TIMEOUT] = timeout
+        system[metadata.TIMEOUT] = timeout
     given = {
         "queue": queue,
         "task": task.module_path,

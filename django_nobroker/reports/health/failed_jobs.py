@@ -26,7 +26,7 @@ from .stalls import RECENT_ROWS
 REPEATED = 3
 # Behind a flood of failed attempts, the newest N jobs are searched for retries of other tasks.
 BEHIND_FLOOD = 50_000
-_IS_SUCCESSOR = Q(metadata_text__contains=metadata.FAILURES)
+_IS_SUCCESSOR = Q(metadata_text__contains=metadata.FAILURES_TEXT)
 _COLUMNS = (
     *("id", "task", "queue", "state", "attempts", "error_class", "job_id", "gated"),
     *("created_at", "started_at", "finished_at", "successor_metadata"),
