@@ -33,8 +33,7 @@ def after_commit(alias: str, work: Callable[[], None]) -> None:
 def delete_later(alias: str, ids: Collection[int]) -> None:
     """Call `delete` after the commit."""
     # A job that deletes itself and then fails comes back as a dead letter: see `own_end`.
-    claimed = log.running_claim()
-    own = {member.job.id for member in claimed.call_jobs} if claimed else set()
+    own = {member.job.id for member in log.own_jobs()}
     if others := [pk for pk in ids if pk not in own]:
         after_commit(alias, partial(delete, alias, others))
 
