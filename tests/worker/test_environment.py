@@ -74,7 +74,7 @@ class CopyTests(Quiet, TestCase):
             (["env:production", "env:staging"], 0),
             (["env:staging"], 1),
         ):
-            table_version.owner_rows("default").delete()
+            table_version.environment_rows("default").delete()
             Format.objects.bulk_create(Format(key=key) for key in keys)
             Queue().enqueue(1)
             bench.context.paused.read_at -= HOUR
@@ -112,4 +112,4 @@ class FirstStartTests(Quiet, TransactionTestCase):
                 start.start()
             for start in starts:
                 start.join(DEADLINE)
-        self.assertEqual(len(table_version.owners("default")), 1)
+        self.assertEqual(len(table_version.environments("default")), 1)

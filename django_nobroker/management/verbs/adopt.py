@@ -33,7 +33,7 @@ class Command(Verb):
         add_yes(parser)
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
-        environment, before = conf.current().environment, table_version.owners(alias)
+        environment, before = conf.current().environment, table_version.environments(alias)
         owner = environment or "no environment"
         facts = {"environment": environment, "before": before}
         if before == table_version.own():

@@ -43,9 +43,9 @@ class Facts(stats.Snapshot):
             self.most = self.most or 1
 
     @cached_property
-    def owners(self) -> list[str]:
+    def environments(self) -> list[str]:
         """The environments that the database belongs to."""
-        return table_version.owners(self.alias)
+        return table_version.environments(self.alias)
 
     @cached_property
     def workers(self) -> list[Any]:
