@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -62,16 +63,36 @@ class Number(NamedTuple):
         return cells.link(self.url, text % self.text)
 
 
+class _FullScan(Enum):
+    """When a number's link asks for a full scan, so that its list reaches the counted jobs."""
+
+    # The list shows any number of jobs without one.
+    NEVER = auto()
+    # If the number exceeds the list's scan window.
+    IF_LONG = auto()
+    # Only the newest jobs were counted, so also if none of those matches.
+    IF_LONG_OR_ZERO = auto()
+    # Even a few jobs may be outside the scan window.
+    ALWAYS = auto()
+
+    def is_needed_for(self, jobs: int) -> bool:
+        is_long = jobs > scanning.LOOKED_THROUGH
+        match self:
+            case _FullScan.IF_LONG:
+                return is_long
+            case _FullScan.IF_LONG_OR_ZERO:
+                return is_long or not jobs
+        return self is _FullScan.ALWAYS
+
+
 class _Column(NamedTuple):
     """What the numbers of one state have in common."""
 
     url: str
     filters: Mapping[str, str]
+    full_scan: _FullScan
+    # Whether the numbers are only a minimum.
     or_more: bool = False
-    # Whether the lists need a full scan to reach all jobs that were counted.
-    needs_full_scan: bool = False
-    # Whether a list shows any number of jobs without one.
-    counts_all: bool = False
 
 
 @dataclass
@@ -98,8 +119,7 @@ class Table:
         value, state = key
         column, jobs = self._columns[state], self._counts[value][state]
         query = {**self._by.query(value), **column.filters}
-        is_long = jobs > scanning.LOOKED_THROUGH and not column.counts_all
-        if is_long or column.needs_full_scan or (column.or_more and not jobs):
+        if column.full_scan.is_needed_for(jobs):
             query[scanning.DEPTH] = "all"
         or_more = column.or_more or key in self._capped
         return Number(jobs, or_more, column.url and f"{column.url}?{urlencode(query)}")
@@ -165,7 +185,8 @@ class Lists:
             return self.table(filters.ByQueue, OF_QUEUES)
         # The list hides no job, and these are its ranges of the lane index, read up to a limit.
         table = self.table(filters.ByQueue, OF_QUEUES[len(IN_LANES) :])
-        table._columns |= {state: _Column(url, {"state": state}) for state in IN_LANES}
+        for state in IN_LANES:
+            table._columns[state] = _Column(url, {"state": state}, _FullScan.IF_LONG)
         for queue, one in snapshot.waiting.items():
             found = (one.due, one.delayed, one.blocked)
             capped = (one.has_more, one.has_more, one.has_more_blocked)
@@ -194,16 +215,19 @@ class Lists:
             value = by.value_of(*map(row.pop, by.columns))
             table._counts[value].update({state: row[f"n_{state}"] for state in states})
             total += sum(row[f"n_{state}"] for state in states)
-        needs_full_scan = not limit or (total > limit and not is_indexed)
+        if not limit or (total > limit and not is_indexed):
+            full_scan = _FullScan.ALWAYS
+        elif window is not None:
+            full_scan = _FullScan.IF_LONG_OR_ZERO
+        elif is_letters and is_indexed:
+            full_scan = _FullScan.NEVER
+        else:
+            full_scan = _FullScan.IF_LONG
         for state in states:
             given = {} if is_letters else {"state": state}
-            table._columns[state] = _Column(
-                url,
-                given,
-                or_more=window is not None,
-                needs_full_scan=needs_full_scan or state == Status.RETRYING,
-                counts_all=is_letters and is_indexed,
-            )
+            # See `_condition`.
+            policy = _FullScan.ALWAYS if state == Status.RETRYING else full_scan
+            table._columns[state] = _Column(url, given, policy, or_more=window is not None)
 
     def _condition(self, jobs: Any, state: str) -> Q:
         if state == Status.RETRYING:
