@@ -90,7 +90,9 @@ class CallbackInTestCaseTests(TestCase):
                 with transaction.atomic():
                     transaction.on_commit(lambda: ran.append(connection.in_atomic_block))
                     compat.run_callbacks_in_test_case(connection)
-                    self.assertEqual((ran, compat.depth_in_test_case(connection)), ([], 1))
+                    self.assertEqual(
+                        (ran, compat.atomic_depth_without_test_case(connection)), ([], 1)
+                    )
                 compat.run_callbacks_in_test_case(connection)
                 compat.run_callbacks_in_test_case(connection)
         self.assertEqual((ran, waiting), ([True], [print]))

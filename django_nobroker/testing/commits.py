@@ -26,7 +26,8 @@ def running_callbacks() -> Iterator[None]:
         stack.enter_context(wrapping(BaseDatabaseWrapper, "on_commit", _on_commit))
         stack.enter_context(wrapping(transaction.Atomic, "__exit__", _exit_atomic))
         # A worker must take its block for the outermost, or a failed callback would fail the job.
-        stack.enter_context(mock.patch.object(compat, "atomic_depth", compat.depth_in_test_case))
+        depth = compat.atomic_depth_without_test_case
+        stack.enter_context(mock.patch.object(compat, "atomic_depth", depth))
         yield
 
 
