@@ -2,32 +2,27 @@
 
 An outage must not split the backlog, and a bad item must fail only its own job.
 
-`verdict_on` has the rules. A verdict is stored as *marks* in each job's metadata, so it holds for
-every worker, and `next_call` reads them at the next claim. Nothing here locks or sends a query.
+`verdict_on` chooses every verdict. `marks_after` says what it means for one job, and `next_call`
+applies that at the next claim. In between, `marks` stores it. Nothing here changes a job or a call.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from enum import Enum, auto
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
 from ... import sql
-from ...exceptions import Interrupted, JobTimeout, SerializationError, Terminated
+from ...exceptions import Interrupted, JobTimeout, Terminated
 from ...models import Job, Ticket
 from ...outcomes import HandlerOutcome, Retry, Snooze
-from ...values import metadata
 from ...values.crashes import REPEATED_LOSSES
-from ...values.metadata import ALONE, CALL, CALL_SIZE, OUTAGE, QUOTES_SECRET
-from .claimed import Fault
-
-if TYPE_CHECKING:
-    from .shared_calls import Call
+from ...values.metadata import ALONE, CALL_SIZE, OUTAGE
+from .claimed import ClaimedJob, Fault
+from .marks import Marks, marks_of, valid_marks
 
 # After a crash or a timeout, a call is split into this many.
 PARTS = 10
-Marks = dict[str, Any]
 
 
 class Verdict(Enum):
@@ -42,17 +37,34 @@ class Verdict(Enum):
     ALONE = auto()
 
 
-def verdict_on(call: Call, error: BaseException | None) -> Verdict:
-    """Return how a call's jobs run next, given what it has raised. Only a probe may have succeeded.
+class Role(Enum):
+    """The jobs that a verdict is for."""
+
+    # Those of a call that is not a probe.
+    CALLED = auto()
+    # Those of the shared call for which a probe has run.
+    PROBED = auto()
+    # The one that a probe has tried again after its shared call failed.
+    TRIED_AGAIN = auto()
+
+
+def verdict_on(
+    call: ClaimedJob, error: BaseException | None, role: Role, *, has_startable_job: bool = False
+) -> Verdict:
+    """Return how jobs run next, given an error of the whole call or probe, if there was one.
 
     Two rules apply at the next claim, in `next_call`: a crash counts like a timeout, and a last
     attempt runs alone.
     """
-    if call.is_probe:
-        # If one item fails too, this is an outage. If it succeeds, some other item is bad.
-        has_failed = error is not None and _runs_again(call, error)
-        return Verdict.OUTAGE if has_failed else Verdict.ALONE
-    assert error is not None
+    if error is None:
+        # The service works, so a job that has failed may have a bad item.
+        return Verdict.ALONE
+    if role is Role.TRIED_AGAIN:
+        # It has failed twice, so its item may be the bad one.
+        return Verdict.ALONE
+    if role is Role.PROBED:
+        # If one item fails too, this is an outage.
+        return Verdict.OUTAGE if _runs_again(call, error) else Verdict.ALONE
     if _is_put_off(call, error):
         # Retry or Snooze. Items that a generator had yielded get a call of their own.
         return Verdict.TOGETHER
@@ -70,7 +82,7 @@ def verdict_on(call: Call, error: BaseException | None) -> Verdict:
     if OUTAGE in marks:
         # A probe has just succeeded, so the outage is over, and some item is bad.
         return Verdict.ALONE
-    return Verdict.PROBE if _can_probe(call, error) else Verdict.ALONE
+    return Verdict.PROBE if has_startable_job and _can_probe(call, error) else Verdict.ALONE
 
 
 class NextCall(NamedTuple):
@@ -84,7 +96,7 @@ def next_call(
     size: int, system: Marks, *, attempts: int, max_attempts: int, lease_losses: int
 ) -> NextCall | None:
     """Return the calls for a job with these `attempts` behind it, or None if it runs alone."""
-    marks = _valid_marks(system, attempts)
+    marks = valid_marks(system, attempts)
     if attempts + 1 >= max_attempts:
         # On its last attempt, a job must not die of another's error.
         return None
@@ -100,11 +112,11 @@ def _smaller(size: int) -> int:
     return max(1, size // PARTS)
 
 
-def _is_put_off(call: Call, error: BaseException) -> bool:
+def _is_put_off(call: ClaimedJob, error: BaseException) -> bool:
     return issubclass(type(error), Snooze) or bool(call.exceptions_of_kind(error, Retry))
 
 
-def _runs_again(call: Call, error: BaseException) -> bool:
+def _runs_again(call: ClaimedJob, error: BaseException) -> bool:
     """Return whether an ordinary job that raises this error is retried or snoozed."""
     kind = type(error)
     if _is_put_off(call, error):
@@ -120,12 +132,12 @@ def _runs_again(call: Call, error: BaseException) -> bool:
     return False
 
 
-def _has_rate(call: Call) -> bool:
-    tickets = (ticket for member in call.jobs for ticket in member.job.slot_tickets or ())
+def _has_rate(call: ClaimedJob) -> bool:
+    tickets = (ticket for member in call.call_jobs for ticket in member.job.slot_tickets or ())
     return any(ticket.kind == Ticket.Kind.RATE for ticket in tickets)
 
 
-def _can_probe(call: Call, error: BaseException) -> bool:
+def _can_probe(call: ClaimedJob, error: BaseException) -> bool:
     """Return whether an item can be tried again now, and whether that could keep jobs together."""
     if call.job.stopping or call.aborted_by is not None or call.is_settled:
         return False
@@ -135,57 +147,25 @@ def _can_probe(call: Call, error: BaseException) -> bool:
     # The call's asyncio tasks still run.
     if call.least_delay:
         return False
-    return any(member.job.attempts + 1 < member.job.max_attempts for member in call.jobs[1:])
+    others = call.call_jobs[1:]
+    return any(member.job.attempts + 1 < member.job.max_attempts for member in others)
 
 
-def marks_after(verdict: Verdict, call: Call, job: Job, *, was_yielded: bool) -> Marks:
-    """Return the marks that store a verdict in one job of a call."""
+def marks_after(verdict: Verdict, job: Job, *, size: int, yielded: int) -> Marks:
+    """Return the marks that a verdict gives to one job of a call with `size` jobs.
+
+    `yielded` is the number of results that a generator had yielded, or 0 if none was this job's.
+    """
     if job.attempts >= job.max_attempts:
         return {}
     marks = marks_of(job)
     match verdict:
-        case Verdict.TOGETHER if was_yielded:
-            return {**marks, CALL_SIZE: len(call.yielded)}
+        case Verdict.TOGETHER if yielded:
+            return {**marks, CALL_SIZE: yielded}
         case Verdict.TOGETHER:
             return marks
         case Verdict.OUTAGE:
             return {**marks, OUTAGE: True}
         case Verdict.SMALLER_CALLS:
-            return {CALL_SIZE: _smaller(len(call.jobs))}
+            return {CALL_SIZE: _smaller(size)}
     return {ALONE: True}
-
-
-def marks_of(job: Job) -> Marks:
-    """Return what earlier calls have found out about a leased job."""
-    with suppress(SerializationError):
-        return _valid_marks(metadata.decode(job.metadata_text, "a job")[1], job.attempts - 1)
-    return {}
-
-
-def _valid_marks(system: Marks, attempts: int) -> Marks:
-    marks: Marks = {}
-    # A person's retry resets the attempts, and with them the verdict.
-    if attempts > 0:
-        marks = {key: True for key in (ALONE, OUTAGE) if system.get(key)}
-    # A snooze sets this one without using an attempt.
-    if type(size := system.get(CALL_SIZE)) is int:
-        marks[CALL_SIZE] = size
-    return marks
-
-
-def marked(job: Job, marks: Marks) -> str | None:
-    """Return a job's metadata with these marks in place of its last call's; None if unchanged."""
-    return _marked(job.metadata_text, tuple(marks.items()))
-
-
-# Most jobs of a call have the same metadata.
-@lru_cache(maxsize=16)
-def _marked(text: str | None, marks: tuple[tuple[str, Any], ...]) -> str | None:
-    replaced = (CALL, ALONE, OUTAGE, CALL_SIZE, QUOTES_SECRET)
-    with suppress(SerializationError):
-        own, before = metadata.decode(text, "a job")
-        system = {key: value for key, value in before.items() if key not in replaced}
-        system |= {key: [*value] if key == CALL else value for key, value in marks if value}
-        if system != before:
-            return metadata.encode(own, system) or "{}"
-    return None
