@@ -17,7 +17,7 @@ from django_nobroker.models import Attempt, Step
 from django_nobroker.steps import remembered
 from django_nobroker.testing import run_due, run_interrupted
 from django_nobroker.transitions import steps
-from django_nobroker.worker.execution import leftovers
+from django_nobroker.worker.execution import asyncio_tasks
 from tests.support.counting_server import CountingServer
 from tests.support.rows import HOUR
 from tests.support.work import DEADLINE, Quiet, eventually, fresh, run, work, worker
@@ -383,7 +383,7 @@ class WorkerTests(Calls, TransactionTestCase):
         states = []
         tasks = []
         self.server.hold("a")
-        with mock.patch.object(leftovers, "CLEANUP_WAIT", DEADLINE):
+        with mock.patch.object(asyncio_tasks, "CLEANUP_WAIT", DEADLINE):
             self.work(handler)
         self.assert_outcome(state, a=1)
         self.assertEqual(states, ["leased"])
@@ -396,7 +396,7 @@ class WorkerTests(Calls, TransactionTestCase):
             self.assert_call_ends_with_attempt(mock.Mock(side_effect=Reject), "dead")
 
     def test_call_is_cancelled_before_the_time_limit(self):
-        with mock.patch.object(leftovers, "LIMIT_MARGIN", HOUR):
+        with mock.patch.object(asyncio_tasks, "LIMIT_MARGIN", HOUR):
             self.assert_call_ends_with_attempt(mock.Mock(side_effect=Reject), "dead")
 
     def test_time_limit_during_the_last_wait_keeps_the_handlers_error(self):

@@ -67,7 +67,7 @@ class Handler:
     # Serial handlers share one thread, whatever the concurrency.
     serial: bool = False
     limits: Limits = field(default_factory=Limits)
-    # The functions whose asyncio tasks its failed attempts don't wait for. See `leftovers`.
+    # The functions whose asyncio tasks its failed attempts don't wait for. See `asyncio_tasks`.
     lasting_functions: set[str] = field(default_factory=set)
     # Whether an exception group whose members all choose one outcome has that outcome.
     opens_groups: ClassVar[bool] = True

@@ -8,7 +8,7 @@ from django.contrib.auth.models import Group
 from django.test import TransactionTestCase, override_settings
 
 from django_nobroker import Queue, Reject, policy
-from django_nobroker.worker.execution import leftovers
+from django_nobroker.worker.execution import asyncio_tasks
 from tests.support.work import DEADLINE, eventually, fresh, work
 
 TAGS = ["runtime"]
@@ -70,7 +70,7 @@ class LogTableTests(TransactionTestCase):
         self.assert_ends(handler, "dead", refused="remembered call")
         self.assertEqual(answers, ["paid"])
 
-    @mock.patch.multiple(leftovers, FAILED_WAIT=0, EXIT_WAIT=0)
+    @mock.patch.multiple(asyncio_tasks, FAILED_WAIT=0, EXIT_WAIT=0)
     def test_rejected_job_runs_once_and_its_task_is_cancelled_at_exit(self):
         async def handler(job):
             tasks.append(asyncio.create_task(asyncio.sleep(DEADLINE * 2)))

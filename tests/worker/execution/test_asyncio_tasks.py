@@ -15,7 +15,7 @@ from django_nobroker.exceptions import Terminated
 from django_nobroker.outcomes import Suspend
 from django_nobroker.signals import worker_stopped
 from django_nobroker.worker import lifecycle, shutdown
-from django_nobroker.worker.execution import leftovers, timeouts
+from django_nobroker.worker.execution import asyncio_tasks, timeouts
 from django_nobroker.worker.jobs.claimed import LeaseState
 from tests.support.rows import HOUR
 from tests.support.work import DEADLINE, Quiet, eventually, fresh, run, work, worker
@@ -34,7 +34,7 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         super().setUp()
         self.job = Queue().enqueue(None)
         self.tasks = []
-        self.enterContext(mock.patch.object(leftovers, "EXIT_WAIT", 0))
+        self.enterContext(mock.patch.object(asyncio_tasks, "EXIT_WAIT", 0))
 
     def assert_waits_for_tasks(self, error):
         async def follow_up():
@@ -84,13 +84,13 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         return [line for line in logs.output if "still run" in line]
 
     def test_task_that_remains_is_named_but_not_cancelled(self):
-        with mock.patch.object(leftovers, "FAILED_WAIT", 0.01):
+        with mock.patch.object(asyncio_tasks, "FAILED_WAIT", 0.01):
             [warning] = self.run_beside_endless_task(mock.Mock(side_effect=Reject))
         self.assertIn("keep_alive", warning)
         self.assertIn(str(self.job), warning)
 
     @tag("lengthy")
-    @mock.patch.object(leftovers, "FAILED_WAIT", 0.01)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", 0.01)
     def test_collecting_an_abandoned_task_does_not_make_its_function_awaited_again(self):
         async def consume(pages):
             await pages.get()
@@ -113,12 +113,12 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         self.assertEqual(marked, [consume.__qualname__])
 
     @tag("lengthy")
-    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", HOUR)
     def test_wait_ends_before_the_time_limit(self):
-        with mock.patch.object(leftovers, "LIMIT_MARGIN", HOUR):
+        with mock.patch.object(asyncio_tasks, "LIMIT_MARGIN", HOUR):
             self.assertTrue(self.run_beside_endless_task(mock.Mock(side_effect=Reject)))
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", HOUR)
     def test_time_limit_during_the_wait_keeps_the_handlers_error(self):
         def reject(job):
             asyncio.get_running_loop().call_soon(reach_limit, job)
@@ -127,8 +127,8 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         self.run_beside_endless_task(reject)
         self.assertIn("Reject", fresh(self.job).error_class)
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
-    @mock.patch.object(leftovers, "STOP_CHECK", 0.01)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", HOUR)
+    @mock.patch.object(asyncio_tasks, "STOP_CHECK", 0.01)
     def test_wait_that_a_stop_ends_delays_the_retry(self):
         async def handler(job):
             self.tasks.append(asyncio.create_task(keep_alive()))
@@ -140,8 +140,8 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         soon = timezone.now() + timedelta(seconds=HOUR / 2)
         self.assertGreater(fresh(self.job).available_at, soon)
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
-    @mock.patch.object(leftovers, "STOP_CHECK", 0.01)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", HOUR)
+    @mock.patch.object(asyncio_tasks, "STOP_CHECK", 0.01)
     def test_stop_ends_the_wait(self):
         async def handler(job):
             self.tasks.append(asyncio.create_task(keep_alive()))
@@ -154,7 +154,7 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
         self.assertIn("still run", logs.output[0])
         self.assertEqual(fresh(self.job).state, "dead")
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", 0.01)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", 0.01)
     def test_attempt_that_has_lost_its_lease_does_not_wait(self):
         def lose_lease(job):
             claim_of(job).lease = LeaseState.LOST
@@ -162,7 +162,7 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
 
         self.assertEqual(self.run_beside_endless_task(lose_lease), [])
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", 0.01)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", 0.01)
     def test_attempt_that_was_aborted_does_not_wait(self):
         def abort(job):
             claim_of(job).aborted_by = Terminated("stop")
@@ -170,7 +170,7 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
 
         self.assertEqual(self.run_beside_endless_task(abort), [])
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", 0.01)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", 0.01)
     def test_suspension_does_not_wait(self):
         suspend = mock.Mock(side_effect=Suspend(HOUR))
         self.assertEqual(self.run_beside_endless_task(suspend), [])
@@ -178,14 +178,14 @@ class FailedAttemptTests(Quiet, TransactionTestCase):
     def test_abort_remains_the_error_if_the_cleanup_is_cancelled_too(self):
         claimed = mock.Mock(aborted_by=Terminated("stop"), has_ended_by_itself=False)
         claimed.job.checkpoints.cancel_calls.side_effect = asyncio.CancelledError
-        asyncio.run(leftovers.end_attempt(claimed, asyncio.CancelledError()))
+        asyncio.run(asyncio_tasks.end_attempt(claimed, asyncio.CancelledError()))
         self.assertFalse(claimed.has_ended_by_itself)
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", HOUR)
     def test_success_does_not_wait(self):
         self.assertEqual(self.run_beside_endless_task(lambda job: None), [])
 
-    @mock.patch.object(leftovers, "FAILED_WAIT", HOUR)
+    @mock.patch.object(asyncio_tasks, "FAILED_WAIT", HOUR)
     def test_failure_does_not_wait_for_the_task_of_another_job(self):
         async def handler(job):
             if self.tasks:
@@ -203,7 +203,7 @@ class LastingTaskTests(Quiet, TransactionTestCase):
 
     def setUp(self):
         super().setUp()
-        self.enterContext(mock.patch.multiple(leftovers, FAILED_WAIT=0, EXIT_WAIT=0))
+        self.enterContext(mock.patch.multiple(asyncio_tasks, FAILED_WAIT=0, EXIT_WAIT=0))
         self.tasks = []
 
     def start(self, awaitable):
@@ -217,7 +217,7 @@ class LastingTaskTests(Quiet, TransactionTestCase):
 
         async def handler(job):
             if job.payload:
-                leftovers.FAILED_WAIT = HOUR
+                asyncio_tasks.FAILED_WAIT = HOUR
             await bodies[job.payload](job)
             raise Reject
 
@@ -256,7 +256,7 @@ class LastingTaskTests(Quiet, TransactionTestCase):
         async def handler(job):
             await self.leave_endless(job)
             if job.payload:
-                leftovers.FAILED_WAIT = HOUR / 2
+                asyncio_tasks.FAILED_WAIT = HOUR / 2
             raise errors[job.payload]
 
         errors = [Reject(), OSError(), Retry(delay=0), Snooze(0)]
@@ -282,16 +282,16 @@ class LastingTaskTests(Quiet, TransactionTestCase):
 
     def test_skipped_task_counts_only_if_a_wait_would_have_seen_it_end(self):
         async def leave_too_slow(job):
-            leftovers.FAILED_WAIT = 0
+            asyncio_tasks.FAILED_WAIT = 0
             await self.leave_slow(job)
 
         bodies = self.leave_endless, leave_too_slow, self.end_slow
         self.assertFalse(self.is_waited_for_after(*bodies))
 
-    @mock.patch.object(leftovers, "LIMIT_MARGIN", HOUR)
+    @mock.patch.object(asyncio_tasks, "LIMIT_MARGIN", HOUR)
     def test_wait_that_the_time_limit_has_cut_short_does_not_count(self):
         async def restore_margin(job):
-            leftovers.LIMIT_MARGIN = 0
+            asyncio_tasks.LIMIT_MARGIN = 0
 
         self.assertTrue(self.is_waited_for_after(self.leave_endless, restore_margin))
 
@@ -310,7 +310,7 @@ class ExitTests(TransactionTestCase):
         work(handler)
         return self.tasks[0]
 
-    @mock.patch.object(leftovers, "EXIT_WAIT", DEADLINE)
+    @mock.patch.object(asyncio_tasks, "EXIT_WAIT", DEADLINE)
     @mock.patch.object(shutdown, "THREAD_GRACE", DEADLINE)
     def test_exit_waits_for_a_task(self):
         async def record():
@@ -322,12 +322,12 @@ class ExitTests(TransactionTestCase):
             await original(*args)
 
         is_exiting = threading.Event()
-        original = leftovers.wait_at_exit
-        with mock.patch.object(leftovers, "wait_at_exit", wait_at_exit):
+        original = asyncio_tasks.wait_at_exit
+        with mock.patch.object(asyncio_tasks, "wait_at_exit", wait_at_exit):
             self.leave_behind(record)
         self.assertTrue(Group.objects.exists())
 
-    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    @mock.patch.object(asyncio_tasks, "EXIT_WAIT", 0)
     def test_receiver_of_worker_stopped_can_finish_a_task(self):
         async def send_batches():
             await is_closing.wait()
@@ -356,7 +356,7 @@ class ExitTests(TransactionTestCase):
         self.assertEqual(loops, [loop])
         eventually(loop.is_closed)
 
-    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    @mock.patch.object(asyncio_tasks, "EXIT_WAIT", 0)
     def test_tasks_run_during_a_sync_receiver(self):
         def wait_for_task(**kwargs):
             self.tasks[0].get_loop().call_soon_threadsafe(is_closing.set)
@@ -367,7 +367,7 @@ class ExitTests(TransactionTestCase):
         with self.assertNoLogs("django_nobroker", "WARNING"):
             self.leave_behind(is_closing.wait)
 
-    @mock.patch.multiple(leftovers, EXIT_WAIT=0.001, FLUSH_WAIT=DEADLINE)
+    @mock.patch.multiple(asyncio_tasks, EXIT_WAIT=0.001, FLUSH_WAIT=DEADLINE)
     @mock.patch.object(shutdown, "THREAD_GRACE", DEADLINE)
     def test_exit_waits_for_a_task_that_a_receiver_starts(self):
         async def flush(**kwargs):
@@ -377,7 +377,7 @@ class ExitTests(TransactionTestCase):
         self.leave_behind(lambda: asyncio.sleep(0))
         self.assertEqual(self.tasks[1].result(), "sent")
 
-    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    @mock.patch.object(asyncio_tasks, "EXIT_WAIT", 0)
     def test_receiver_of_worker_stopped_can_close_the_loop(self):
         def close(**kwargs):
             [task] = self.tasks
@@ -389,7 +389,7 @@ class ExitTests(TransactionTestCase):
         with self.assertNoLogs("django_nobroker", "WARNING"):
             self.leave_behind(keep_alive)
 
-    @mock.patch.object(leftovers, "EXIT_WAIT", 0)
+    @mock.patch.object(asyncio_tasks, "EXIT_WAIT", 0)
     @mock.patch.object(lifecycle, "FORCED_GRACE", 0.01)
     def test_forced_exit_cancels_a_task_although_a_receiver_hangs(self):
         def hang(worker, **kwargs):
@@ -404,7 +404,7 @@ class ExitTests(TransactionTestCase):
 
     def test_exit_cancels_and_names_the_rest(self):
         with (
-            mock.patch.object(leftovers, "EXIT_WAIT", 0.01),
+            mock.patch.object(asyncio_tasks, "EXIT_WAIT", 0.01),
             self.assertLogs("django_nobroker", "WARNING") as logs,
         ):
             eventually(self.leave_behind(keep_alive).cancelled)
