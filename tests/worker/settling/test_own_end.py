@@ -8,6 +8,7 @@ from django.test import TestCase, TransactionTestCase, tag
 from django_nobroker import Job, Queue, Snooze, Unique, policy, transitions
 from django_nobroker.models import Attempt, Ticket
 from django_nobroker.signals import job_dead
+from django_nobroker.transitions.unwanted import UNWANTED_DEAD
 from tests.support.work import Quiet, fresh, states, work
 
 TAGS = ["locks", "writes"]
@@ -52,6 +53,12 @@ class OwnEndCases(Quiet):
         self.assertFalse(Ticket.objects.filter(state="holding"))
         self.assertEqual(Queue().jobs.retry(), len(jobs))
         self.assertEqual(work(lambda job: None).succeeded, len(jobs))
+
+    def test_job_that_then_fails_is_not_left_out_of_bulk_retries(self):
+        jobs = [Queue().enqueue(how, subject=how) for how in ("cancel", "both")]
+        work(end_itself_and_fail)
+        self.assertEqual(states(*jobs), ["dead", "dead"])
+        self.assertFalse(Job.objects.filter(UNWANTED_DEAD))
 
     def test_job_that_calls_its_own_delete_and_fails_stays_deleted(self):
         def handler(job):
