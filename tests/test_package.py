@@ -58,6 +58,9 @@ class NamesTests(SimpleTestCase):
         )
         subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
 
+    def test_middleware_can_be_imported_before_django_is_set_up(self):
+        finish(spawn("-c", "from django_nobroker.middleware import LocaleMiddleware"))
+
     @skipUnless(SUPPORTED, "needs a tasks framework")
     @tag("exhaustive")
     def test_task_can_be_defined_before_django_is_set_up(self):
