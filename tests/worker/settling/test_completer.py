@@ -103,6 +103,24 @@ class LockedAttemptsTests(Quiet, TransactionTestCase):
         self.assertEqual(states(failed.job), ["ready"])
 
 
+class IdleTests(Quiet, TestCase):
+    def first_wait(self, session):
+        """Return the timeout of the wait for the outbox, on a thread that has this session."""
+        idle = Bench().completer
+        with (
+            mock.patch.object(completer, "connections", {"default": mock.Mock(connection=session)}),
+            mock.patch.object(idle, "_take_more") as take_more,
+        ):
+            idle._group()
+        return take_more.call_args.args[1]
+
+    def test_completer_without_a_connection_sleeps_until_a_job_ends(self):
+        self.assertIsNone(self.first_wait(session=None))
+
+    def test_completer_with_a_connection_wakes_up_to_offer_it(self):
+        self.assertEqual(self.first_wait(session=object()), completer.IDLE_WAIT)
+
+
 class RunningCompleter(Quiet, TransactionTestCase):
     """A completer on a thread of its own, and jobs that it is to settle."""
 
