@@ -33,6 +33,14 @@ _CONFIGURE = ", ".join(
     for name, value in _SETTINGS.items()
     if name not in PLANNER
 )
+# The jobs at those gates of the done jobs that have only two tickets: a parent's and a dependant's.
+# A dependant of many parents is left out, or a round would read it at the end of each.
+_LINKS = f"""SELECT unnest(array_remove(link.jobs, NULL)) FROM (SELECT gate, kind FROM {_TICKETS}
+    WHERE job = ANY (ARRAY(SELECT job FROM due WHERE state = '{Ticket.State.DONE}'))
+    ORDER BY job LIMIT {2 * FEW_JOBS}) AS own,
+  LATERAL (SELECT ARRAY(SELECT job FROM {_TICKETS} WHERE gate = own.gate LIMIT 3) AS jobs
+    OFFSET 0) AS link
+  WHERE own.kind = '{Ticket.Kind.MEMBER}' AND cardinality(link.jobs) = 2"""
 
 
 def can_begin_round(connection: BaseDatabaseWrapper) -> bool:
@@ -49,15 +57,16 @@ def begin_round(
 
     That has the jobs of the tickets that have come due `since`. It is None if they are many, or if
     one of them has no job. They are read before the lock is taken, so they only say where to look.
+    If one is done, its successor in a chain is added, so that the round reads both at once.
     """
-    query = f"""SELECT ARRAY(SELECT job FROM {_TICKETS}
-  WHERE check_at >= %s AND check_at <= {_DIALECT.now} ORDER BY check_at, id LIMIT {FEW_JOBS + 1}),
-  concat({_CONFIGURE}), locked.*
+    query = f"""WITH due AS (SELECT job, state FROM {_TICKETS}
+  WHERE check_at >= %s AND check_at <= {_DIALECT.now} ORDER BY check_at, id LIMIT {FEW_JOBS + 1})
+SELECT ARRAY(SELECT job FROM due), ARRAY({_LINKS}), concat({_CONFIGURE}), locked.*
 FROM ({lock.sql}) AS locked"""
     rows = fetch(connection, query, [since, *lock.params], prepare=True)
     return [
-        (*locked, jobs if len(jobs) <= FEW_JOBS and None not in jobs else None)
-        for jobs, _, *locked in rows
+        (*locked, jobs + linked if len(jobs) <= FEW_JOBS and None not in jobs else None)
+        for jobs, linked, _, *locked in rows
     ]
 
 

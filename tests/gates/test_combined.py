@@ -49,7 +49,21 @@ class CombinedTests(Fast, GatesMixin, TransactionTestCase):
         self.assert_at_most(statements, counter)
 
     def test_link_of_a_chain(self):
-        self.assert_successor_takes(9, self.queue.enqueue(2, after=self.queue.enqueue(1)))
+        self.assert_successor_takes(7, self.queue.enqueue(2, after=self.queue.enqueue(1)))
+
+    def jobs_read_first(self):
+        """Return the jobs that a round would begin with."""
+        with as_worker(), mock.patch.object(AdmissionRound, "run", autospec=True) as run:
+            run_round("default")
+        return set(run.call_args.args[0].due_jobs)
+
+    def test_round_reads_a_done_job_with_the_dependants_that_have_no_other_parent(self):
+        parent, other = self.queue.enqueue_many("ab")
+        successor = self.queue.enqueue("c", after=parent)
+        self.queue.enqueue("d", after=[parent, other])
+        [job, _] = self.lease("a", "b")
+        self.queue.ack(job)
+        self.assertEqual(self.jobs_read_first(), {parent.id, successor.id})
 
     def test_successor_with_an_ordered_key(self):
         self.assert_successor_takes(9, self.queue.enqueue_many("ab", ordered="key")[1])
