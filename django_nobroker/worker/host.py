@@ -14,9 +14,9 @@ class Host:
 
     # Called once signals are listened to, before the first lease.
     on_start: Callable[[], None] | None = None
-    # Called several times a second; see `Parent.heartbeat`.
+    # Called about once a second or more often; see `Parent.heartbeat`.
     on_beat: Callable[[float, bool], None] = lambda patience, retiring: None
-    # Called several times a second while the worker's threads make progress.
+    # Called as often, while the worker's threads make progress.
     on_progress: Callable[[], None] = lambda: None
     # Called when one of the worker's threads hangs, before that is logged and ends the run.
     on_standstill: Callable[[], None] = lambda: None
