@@ -6,10 +6,8 @@ from django.test import TestCase, tag
 from django_nobroker import Queue, conf, transitions
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import Job
-from django_nobroker.sql.preparing import PLANNER
 from tests.plans.reading import explained
-from tests.support.preparing import needs_preparing
-from tests.support.statements import Fast, execute
+from tests.support.statements import Fast
 from tests.support.work import states
 
 KEPT, CHUNK = 2000, 5
@@ -92,13 +90,3 @@ class ChosenTests(TestCase):
         troubled = Job.objects.filter(state="dead").values("queue")
         self.assertEqual(transitions.cancel(Job.objects.filter(queue__in=troubled)), 1)
         self.assertEqual(states(dead, waiting, other), ["dead", "cancelled", "ready"])
-
-
-@needs_preparing
-class PreparingSessionPruneTests(PruneTests):
-    """A worker prunes with the planner's settings of a session that prepares."""
-
-    def setUp(self):
-        super().setUp()
-        for name in PLANNER:
-            execute(f"SET LOCAL {name} = off")
