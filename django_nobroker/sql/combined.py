@@ -38,9 +38,9 @@ _CONFIGURE = ", ".join(
 _LINKS = f"""SELECT unnest(array_remove(link.jobs, NULL)) FROM (SELECT gate, kind FROM {_TICKETS}
     WHERE job = ANY (ARRAY(SELECT job FROM due WHERE state = '{Ticket.State.DONE}'))
     ORDER BY job LIMIT {2 * FEW_JOBS}) AS own,
-  LATERAL (SELECT ARRAY(SELECT job FROM {_TICKETS} WHERE gate = own.gate LIMIT 3) AS jobs
-    OFFSET 0) AS link
-  WHERE own.kind = '{Ticket.Kind.MEMBER}' AND cardinality(link.jobs) = 2"""
+  LATERAL (SELECT array_agg(job) AS jobs, bool_or(kind <> own.kind) AS has_dependant
+    FROM (SELECT job, kind FROM {_TICKETS} WHERE gate = own.gate LIMIT 3) AS few) AS link
+  WHERE own.kind = '{Ticket.Kind.MEMBER}' AND link.has_dependant AND cardinality(link.jobs) = 2"""
 
 
 def can_begin_round(connection: BaseDatabaseWrapper) -> bool:

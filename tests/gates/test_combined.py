@@ -5,7 +5,7 @@ from unittest import mock
 from django.db import connection
 from django.test import TransactionTestCase
 
-from django_nobroker import Limit, sql
+from django_nobroker import Batch, Limit, sql
 from django_nobroker.models import GateLock, Ticket
 from django_nobroker.transitions import settle
 from django_nobroker.transitions.gates import inbox
@@ -64,6 +64,13 @@ class CombinedTests(Fast, GatesMixin, TransactionTestCase):
         [job, _] = self.lease("a", "b")
         self.queue.ack(job)
         self.assertEqual(self.jobs_read_first(), {parent.id, successor.id})
+
+    def test_round_does_not_lock_the_other_member_of_a_batch_of_two(self):
+        with Batch() as batch:
+            self.queue.enqueue_many("ab", batch=batch)
+        [job, _] = self.lease("a", "b")
+        self.queue.ack(job)
+        self.assertEqual(self.jobs_read_first(), {job.id})
 
     def test_successor_with_an_ordered_key(self):
         self.assert_successor_takes(9, self.queue.enqueue_many("ab", ordered="key")[1])
