@@ -1,6 +1,7 @@
 """The pages of the queues: their figures and charts, and who may pause what."""
 
 from django.contrib.admin.models import LogEntry
+from django.db import connection
 from django.test import TestCase, override_settings, tag
 from django.urls import reverse
 from django.utils import timezone
@@ -36,7 +37,9 @@ class ListTests(TestCase):
         for number in range(30):
             Queue(f"q{number}").enqueue(1)
             minute(f"q{number}", back=2, done=1)
-        with self.assertNumQueries(MOST_QUERIES - 1):
+        # PostgreSQL counts many lanes with other planner settings, inside a savepoint.
+        for_planner = 4 if connection.vendor == "postgresql" else 0
+        with self.assertNumQueries(MOST_QUERIES - 1 + for_planner):
             self.client.get(reverse(LIST))
 
     def test_running_blocked_and_retried_jobs_stay_within_the_query_limit(self):
