@@ -8,6 +8,7 @@ import signal
 import subprocess
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from django.db import OperationalError, connection
@@ -16,6 +17,7 @@ from django.test import TransactionTestCase
 from django_nobroker import Job, Queue
 from tests.support import DEADLINE
 from tests.support.processes import alone, environment, spawn
+from tests.support.statements import execute
 
 from .programs.forked import Forked
 
@@ -94,6 +96,23 @@ class Program:
         self.process.kill()
         self.process.wait()
 
+    def processes(self):
+        """Return the IDs of the live processes that share its output, orphans too, on Linux."""
+        log, found = self.log.resolve(), []
+        for output in Path("/proc").glob("[0-9]*/fd/1"):
+            with suppress(OSError):
+                if output.readlink() == log:
+                    found.append(int(output.parts[2]))
+        return found
+
+    def kill_all(self):
+        """End it and all that it has started, such as the children of a supervisor."""
+        self.kill()
+        while pids := self.processes():
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
 
 @alone
 class ProcessTestCase(TransactionTestCase):
@@ -114,8 +133,11 @@ class ProcessTestCase(TransactionTestCase):
         self.queue = Queue("work")
 
     def clear(self):
+        """End whatever could still write, which could deadlock with emptying the tables."""
         for program in self.programs:
-            program.kill()
+            program.kill_all()
+        if self.programs and connection.vendor == "postgresql":
+            wait_for_last_statements()
         shutil.rmtree(self.scene, ignore_errors=True)
 
     def start(self, name, *args, nobroker=None, database=None):
@@ -201,6 +223,17 @@ class ProcessTestCase(TransactionTestCase):
         for program in programs or self.programs:
             for word in ("Traceback", "WARNING", "ERROR", "CRITICAL", "Exception"):
                 self.assertNotIn(word, program.said)
+
+
+def wait_for_last_statements():
+    """Let PostgreSQL finish what killed clients have sent, unless it is a query that hangs."""
+    until = time.monotonic() + 2
+    busy = (
+        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()"
+        " AND backend_type = 'client backend' AND pid <> pg_backend_pid() AND state <> 'idle'"
+    )
+    while execute(busy) and time.monotonic() < until:
+        time.sleep(0.02)
 
 
 def other_sessions():
