@@ -84,7 +84,8 @@ class RetryTests(Asking):
         dead(2)
         dead(queue="sync")
         page = self.client.get(f"{LETTERS}?queue=emails")
-        self.assertContains(page, "Retry all 2…")
+        self.assertContains(page, ">2 jobs</p>")
+        self.assertContains(page, ">Retry all…<")
         self.client.force_login(staff("view_job"))
         self.assertNotContains(self.client.get(LETTERS), "Retry all")
 

@@ -42,6 +42,12 @@ class CancelledSubjectTests(Quiet, PageTestCase):
         self.assertEqual(states(*self.jobs), ["ready", "dead"])
         self.assertContains(self.press(self.client.get(CAUSES), 'value="retry"'), NOTE)
 
+    def test_only_the_confirmation_says_how_many_jobs_are_retried(self):
+        for query in ("", "?queue=default", "?subject=order:2"):
+            labels = [click.label for click in clicks(self.client.get(LETTERS + query))]
+            self.assertIn("Retry all…", labels)
+        self.assertContains(self.press(self.client.get(LETTERS), "Retry all"), "Retry the job?")
+
     @tag("lengthy")
     def test_retry_of_its_batch_leaves_it_out_and_says_so(self):
         url = reverse("admin:nobroker_batchrecord_act", args=[self.batch.id, "retry"])

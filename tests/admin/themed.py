@@ -68,7 +68,7 @@ def pages(letter):
         (f"{job}change/", history, "Last error", "nobroker/job.css", "Discard"),
         (f"{job}payload/", "Payload as JSON"),
         (f"{job}history/",),
-        ("deadletter/", "Retry all 3", "By cause", 'x-model="action"'),
+        ("deadletter/", "Retry all…", "By cause", 'x-model="action"'),
         ("deadletter/", 'form="nobroker-row-retry"', 'id="nobroker-row-retry"'),
         ("deadletter/groups/", "ValueError", "Retry all"),
         ("queuecontrol/", "emails", "Pause"),
