@@ -22,6 +22,7 @@ from tests.gates.base import admit
 from tests.support.admin.queues import text
 from tests.support.admin.walking import clicks, stop_one
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, row_buttons
+from tests.support.commands import nobroker
 from tests.support.rows import HOUR, alter
 from tests.support.work import states
 from tests.task_samples import add
@@ -270,7 +271,16 @@ class TruthTests(Case):
         alter(job, leased_at=Ahead(-60), finished_at=Ahead(-30))
         page = self.confirm(self.submit(self.page(job), "Stop…"))
         shown = [entry.what.partition(".")[0] for entry in page.context["timeline"].recent]
-        self.assertEqual(shown, ["Attempt 1 was told to stop", "Stop", "Cancelled", "Started"])
+        self.assertEqual(shown, ["Stop requested for attempt 1", "Stop", "Cancelled", "Started"])
+
+    def test_stop_of_a_dead_workers_job_is_only_a_request(self):
+        Queue().enqueue(None)
+        job = Queue().lease_one()
+        page = self.confirm(self.submit(self.page(job), "Cancel and stop…"))
+        for said in (page.text, nobroker("show", str(job.pk))):
+            self.assertNotIn("told to stop", said)
+        self.assertContains(page, "Stop requested for attempt 1")
+        self.assertContains(page, "After: cancelled, stop requested.")
 
     @tag("lengthy")
     @override_settings(TIME_ZONE="Asia/Tokyo")

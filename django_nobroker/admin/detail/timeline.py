@@ -198,8 +198,8 @@ def _failure(
     if attempt.started_at is not None:
         took = duration(max(0.0, (attempt.ended_at - attempt.started_at).total_seconds()))
     if attempt.error_class == termination.ERROR_CLASS and not part("traceback"):
-        # Only the worker adds a traceback, once it has stopped the job.
-        what = _("Attempt %(number)s was told to stop") % {"number": attempt.number}
+        # Only the worker adds a traceback, once it has stopped the job. A dead one never does.
+        what = _("Stop requested for attempt %(number)s") % {"number": attempt.number}
         return TimelineEntry(when=moment(attempt.ended_at, now), what=what, took=took)
     return TimelineEntry(
         when=moment(attempt.ended_at, now),

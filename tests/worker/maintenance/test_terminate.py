@@ -167,7 +167,7 @@ class RequestTests(TestCase):
         WorkerProcess.objects.create(identity=self.job.leased_by, running=1)
         self.assertContains(self.client.get(page), stop)
         response = self.client.post(stop, {"state": "cancelled", "confirmed": "yes"}, follow=True)
-        self.assertRegex(response.text, f"Job #{self.job.id}.* was told to stop.")
+        self.assertRegex(response.text, f"A stop was requested for job #{self.job.id}")
         self.assertNotContains(response, stop)
         self.assertTrue(self.is_requested(self.job))
 
