@@ -20,11 +20,15 @@ from django.utils.translation import gettext_lazy as _
 from .. import transitions
 from ..models import Batch, BatchRecord, Job, State
 from ..models.conditions import PerRow
-from ..models.membership import Among
 from ..reports import batches, formatting
 from ..reports.access import may
 from ..reports.batches import BatchSummary
-from ..reports.jobs.cancellations import left_out_note, unwanted_warning
+from ..reports.jobs.cancellations import (
+    count_unwanted_among,
+    left_out_note,
+    revived,
+    unwanted_warning,
+)
 from ..reports.jobs.graph import Graph, JobNode, Rest
 from ..transitions.dependants import gates_of
 from ..transitions.gates.members import DEPENDENCY_CANCELLED
@@ -228,12 +232,9 @@ def _retry_of(batch: Batch, action: BatchAction) -> Retry:
         left_out=Count("pk", filter=UNWANTED_DEAD),
         unwanted=Count("pk", filter=is_retried & UNWANTED),
     )
-    revived = dependants.revived(batch.alias, gates_of(batch), with_parents=resumes)
-    if revived:
-        counts["unwanted"] += (
-            Job.objects.using(batch.alias).filter(Among(revived), UNWANTED).count()
-        )
-    return Retry(revived=revived, **counts)
+    ids = revived(batch.alias, gates_of(batch), with_parents=resumes)
+    counts["unwanted"] += count_unwanted_among(batch.alias, ids)
+    return Retry(revived=ids, **counts)
 
 
 def _report(request: HttpRequest, action: BatchAction, done: str, retry: Retry | None) -> None:
@@ -367,7 +368,7 @@ def _applies(action: BatchAction, batch: BatchSummary, below: set[str]) -> bool:
         return ByAwaited.narrow(jobs, batch.id).exists()
     # Cancelled members keep their dependants cancelled, but discarded ones count among them.
     gates = gates_of(Batch(batch.id, using=alias))
-    return bool(dependants.revived(alias, gates, with_parents=False))
+    return bool(revived(alias, gates, with_parents=False))
 
 
 def _dependants_states(graph: Graph) -> set[str]:

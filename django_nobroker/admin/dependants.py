@@ -12,13 +12,10 @@ from ..models import Job, JobQuerySet, State, Ticket
 from ..models.membership import Among
 from ..reports.formatting import number
 from ..transitions import dependants
-from ..transitions.gates import members
 from .display import cells
 
 # A confirmation names up to N tasks.
 MOST_NAMED = 5
-# Up to N cancelled jobs are checked for whether they can be revived.
-MOST_CHECKED = 10_000
 
 
 def doomed(jobs: JobQuerySet) -> int:
@@ -57,17 +54,6 @@ def _waiting(jobs: JobQuerySet, gates: Collection[str], kinds: Collection[str]) 
         others |= new
         found += _by_task(jobs.db, new, state=State.READY)
     return found
-
-
-def revived(alias: str, gates: Collection[str], *, with_parents: bool) -> set[int]:
-    """Return the IDs of the jobs behind these gates that a dependency has cancelled.
-
-    Unless their cancelled parents are retried or skipped too, the jobs behind those are left out.
-    """
-    ids = dependants.find_cancelled(alias, gates, Q())
-    if not with_parents and len(ids) <= MOST_CHECKED:
-        ids -= members.behind_cancelled(alias, ids, Ticket.DEPENDENT)
-    return ids
 
 
 def stay_cancelled(jobs: JobQuerySet) -> str:

@@ -3,12 +3,15 @@
 from io import StringIO
 from unittest import mock
 
+from django.core.management import CommandError
+from django.db import transaction
 from django.db.models import Q
 from django.test import tag
 from django.urls import reverse
 
 from django_nobroker import Batch, Job, Queue, policy, transitions
 from django_nobroker.transitions.unwanted import UNWANTED, UNWANTED_DEAD
+from tests.gates.base import admit
 from tests.support.admin.walking import clicks
 from tests.support.admin_pages import CAUSES, JOBS, LETTERS, PageTestCase, row_buttons
 from tests.support.commands import nobroker
@@ -17,6 +20,13 @@ from tests.support.work import Quiet, fresh, states, work
 TAGS = ["locks"]
 NOTE = "1 dead letter is left out, because the site"
 WARNING, MARK = "cancelled by the site&#x27;s code, not by an operator", "<mark>Cancelled by code"
+BY_CODE = "cancelled by the site's code, not by an operator"
+
+
+def warnings_of(*args):
+    """Run a verb as a script would; return its standard error."""
+    nobroker(*args, "--yes", stderr=(said := StringIO()))
+    return said.getvalue()
 
 
 class CancelledSubjectTests(Quiet, PageTestCase):
@@ -68,6 +78,14 @@ class CancelledSubjectTests(Quiet, PageTestCase):
                 nobroker(*args, "--yes", stderr=(said := StringIO()))
                 self.assertIn(NOTE, said.getvalue())
                 self.assertEqual(states(*self.jobs), ["ready", "dead"])
+
+    def test_commands_warn_if_it_is_named_and_retry_it(self):
+        for args in (["retry"], ["retry", "--restart"], ["retry", "--undo"], ["dlq", "--requeue"]):
+            with self.subTest(args), transaction.atomic(using="default"):
+                self.assertNotIn(BY_CODE, warnings_of(*args, str(self.jobs[0].pk)))
+                self.assertIn(f"1 job was {BY_CODE}", warnings_of(*args, str(self.cancelled.pk)))
+                self.assertEqual(states(*self.jobs), ["ready", "ready"])
+                transaction.set_rollback(True, using="default")
 
     def assert_asks_first(self, question):
         self.assertContains(question, f"1 job was {WARNING}")
@@ -197,3 +215,54 @@ class CancelledJobTests(Quiet, PageTestCase):
         self.assertContains(question, f"2 jobs were {WARNING}")
         self.confirm(question)
         self.assertEqual(states(*jobs), ["ready", "ready"])
+
+
+class CommandTests(Quiet, PageTestCase):
+    def answer(self, reply, *args):
+        """Run a verb in a terminal, where `reply` gets what it has printed before its question."""
+        said = StringIO()
+        with (
+            mock.patch("sys.stdin.isatty", return_value=True),
+            mock.patch("builtins.input", lambda: reply(said.getvalue())),
+        ):
+            nobroker(*args, stderr=said)
+
+    def test_warning_comes_before_the_question(self):
+        job = Queue().enqueue(1)
+        Queue().cancel(job)
+
+        def refuse(said):
+            self.assertIn(f"1 job was {BY_CODE}", said)
+            return "n"
+
+        with self.assertRaisesMessage(CommandError, "Nothing was changed."):
+            self.answer(refuse, "retry", "--state", "cancelled")
+        self.assertEqual(states(job), ["cancelled"])
+
+    def test_job_that_code_cancels_during_the_question_is_left_alone(self):
+        jobs = Queue().enqueue_many(range(2), delay=60)
+
+        def agree(said):
+            Queue().cancel(jobs[0])
+            return "y"
+
+        self.answer(agree, "retry", *(str(job.pk) for job in jobs))
+        self.assertEqual(states(*jobs), ["cancelled", "ready"])
+
+    def test_warning_counts_the_dependants_that_are_revived(self):
+        with Batch() as batch:
+            member = Queue().enqueue(1, batch=batch)
+        dependant = Queue().enqueue(2, after=batch)
+        batch.cancel()
+        admit()
+        for args, count in (
+            (["retry", "--undo", "--batch", batch.id, "--since", "2020-01-01"], "2 jobs were"),
+            (["skip", str(member.pk)], "1 job was"),
+        ):
+            with self.subTest(args), transaction.atomic(using="default"):
+                self.assertIn(f"{count} {BY_CODE}", warnings_of(*args))
+                self.assertEqual(states(dependant), ["ready"])
+                transaction.set_rollback(True, using="default")
+        batch.jobs.delete()
+        self.assertIn(f"1 job was {BY_CODE}", warnings_of("retry", "--batch", batch.id))
+        self.assertEqual(states(dependant), ["ready"])

@@ -7,8 +7,10 @@ from typing import Any
 
 from django_nobroker import transitions
 from django_nobroker.management.base import Verb
-from django_nobroker.management.selecting import add_filters, add_yes, chosen_jobs
+from django_nobroker.management.selecting import add_filters, add_yes, chosen_jobs, warn_of_unwanted
 from django_nobroker.models import State
+from django_nobroker.reports.jobs.cancellations import revived
+from django_nobroker.transitions.dependants import gates_after
 
 
 class Command(Verb):
@@ -26,4 +28,7 @@ class Command(Verb):
 
     def run(self, alias: str, options: dict[str, Any]) -> None:
         jobs = chosen_jobs(self, alias, options, state=None if options["jobs"] else State.DEAD)
-        self.change_all(jobs.skippable(), transitions.skip, "Skip {}?", "skipped", "job")
+        jobs = jobs.skippable()
+        gates = gates_after(jobs.filter(state=State.CANCELLED))
+        warn_of_unwanted(self, jobs.none(), revived(alias, gates, with_parents=True))
+        self.change_all(jobs, transitions.skip, "Skip {}?", "skipped", "job")
