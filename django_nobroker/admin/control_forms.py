@@ -43,12 +43,17 @@ def parse(request: HttpRequest, count_action: str) -> Control:
     `count_action` is the name of this page's action that takes a count, such as "throttle".
     """
     control = Control(request.POST.get("action", ""), request.user.get_username())
-    if control.action == "pause":
+    if control.action in ("pause", "resume") and not resumes_now(request):
         return pause(request)
     if control.action == count_action:
         count = forms.IntegerField(min_value=1).clean(request.POST.get("count"))
         return control._replace(slots=count)
     return control
+
+
+def resumes_now(request: HttpRequest) -> bool:
+    """Return whether *Resume* was pressed without a time. With one, it sets the pause's end."""
+    return request.POST.get("action") == "resume" and not request.POST.get("seconds", "").strip()
 
 
 def pause(request: HttpRequest) -> Control:

@@ -76,7 +76,7 @@ class QueueControlAdmin(BaseAdmin):
         return queue_pages.detail_view(self, request, self._named(object_id), extra_context or {})
 
     def pause_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """Pause a queue, or change the end of its pause."""
+        """Pause a queue, or end its pause now or later."""
         return self._control(request, object_id, _pause)
 
     def resume_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
@@ -119,6 +119,8 @@ def _pause(request: HttpRequest, name: str) -> str:
     """Tell the user the result. Return what was done, for the log, or "" if nothing was."""
     from . import control_forms
 
+    if control_forms.resumes_now(request):
+        return _resume(request, name)
     alias, asked = databases.current(), control_forms.pause(request)
     was_endless = QueueControl.objects.using(alias).filter(queue=name, paused_until=None)
     if asked.seconds is None and was_endless.exists():

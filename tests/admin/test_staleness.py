@@ -26,7 +26,8 @@ class StalenessTests(PageTestCase):
         """Press the button with this label."""
         forms = re.findall(r'<form method="post".*?</form>', page.text, re.DOTALL)
         form = next(form for form in forms if re.search(f">{label}<", form))
-        fields = dict(re.findall(r'name="(\w+)" value="(.*?)"', form))
+        other_buttons = rf"<button [^>]*>(?!{label}<)"
+        fields = dict(re.findall(r'name="(\w+)" value="(.*?)"', re.sub(other_buttons, "", form)))
         url = unescape(re.search(r' action="(.*?)"', form)[1])
         return self.client.post(url, fields | typed, follow=True)
 
@@ -44,8 +45,9 @@ class StalenessTests(PageTestCase):
         Queue("mail").pause(600)
         old = self.client.get(QUEUE)
         Queue("mail").pause()
-        for label in ("Resume now", "Set end"):
+        for label in ("Resume", "Set end"):
             self.assertContains(self.submit(old, label, seconds=5), CHANGED)
+        self.assertContains(self.submit(old, "Resume"), CHANGED)
         self.assertIsNone(QueueControl.objects.get().paused_until)
 
     @tag("lengthy")
@@ -103,6 +105,18 @@ class StalenessTests(PageTestCase):
                 self.assertContains(page, "Set end")
                 self.assertNotContains(page, "Remove end")
 
+    def test_resume_waits_for_a_typed_time(self):
+        Queue().enqueue(None, limit=Limit(1, key="erp"))
+        for url, label in ((TASK, "Resume fully"), (KEY, "Resume"), (QUEUE, "Resume")):
+            with self.subTest(url):
+                page = self.submit(self.client.get(url), "Pause")
+                page = self.submit(page, label, seconds="soon")
+                self.assertContains(page, "Nothing was done. Enter the length")
+                page = self.submit(page, label, seconds=2, unit="h")
+                self.assertContains(page, "aused for 2 h")
+                self.assertContains(page, "Remove end")
+                self.assertContains(self.submit(page, label, seconds=""), "Pause for")
+
     def test_new_end_keeps_who_has_paused_and_when(self):
         Queue().enqueue(None, limit=Limit(1, key="erp"))
         transitions.pause_task("default", add, by="bob")
@@ -111,7 +125,7 @@ class StalenessTests(PageTestCase):
         before = [*starts]
         for url in (TASK, KEY):
             old = self.client.get(url)
-            self.assertContains(old, "Keep paused for")
+            self.assertContains(old, "Resume in")
             self.assertContains(self.submit(old, "Set end", seconds=600), "Paused for 10 min")
             self.assertContains(self.submit(old, "Set end", seconds=5), CHANGED)
         self.assertEqual([*starts.all()], before)

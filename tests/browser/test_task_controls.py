@@ -56,6 +56,15 @@ class TaskControlTests(BrowserTestCase):
             may_finish.set()
             self.wait_for(lambda: self.states() == {"done": 20}, "all jobs")
 
+    def test_resume_waits_for_a_typed_time(self):
+        transitions.pause_task("default", charge, by="bob")
+        page = self.open_task(root())
+        page.get_by_label("Resume in").fill("10")
+        page.get_by_role("button", name="Resume").click()
+        self.see(page.get_by_text("Paused for 10 min")).to_be_visible()
+        page.get_by_role("button", name="Resume").click()
+        self.see(page.get_by_text("Resumed.")).to_be_visible()
+
     def test_viewer_has_no_controls(self):
         create_permissions(apps.get_app_config("nobroker"), verbosity=0)
         page = self.open_task(staff("view_job"))
