@@ -86,8 +86,12 @@ def failing_since(
     successes = [interval for interval in successes if interval.end > start]
     if since := _by_share(counted, successes):
         return since
-    # The newest successes may be saved while the failures among them don't count yet. That
-    # lowers the share at the start of each minute, so judge the whole minutes before it too.
+    # The newest successes may be saved while the failures among them don't count yet. A minute
+    # that began after the cutoff would then look like a row of successes, so judge without it.
+    begun = [interval for interval in successes if interval.start <= cutoff]
+    if len(counted) < len(jobs) and (since := _by_share(counted, begun)):
+        return since
+    # They also lower the share at the start of each minute, so judge the whole minutes before it.
     minute = cutoff.replace(second=0, microsecond=0)
     earlier = [job for job in jobs if job.first_failed_at < minute]
     if len(earlier) == len(jobs):
