@@ -34,10 +34,12 @@ from ..base import sees_secrets
 from ..display import cells
 from . import filters, scanning
 from .filters import ROW, JobFilter
+from .lists import LINKED
 from .plans import SUFFIXES, Plan, Sample, plan_in
 from .rows import JobRows
 from .scanning import DEPTH
 from .searching import Coverage, ListSearch
+from .time_filters import is_by_time_alone
 from .toolbar import Toolbar
 
 PAGES_OF_CAUSES = ("nobroker_deadletter_groups", "nobroker_job_failing")
@@ -141,7 +143,7 @@ class JobList(ChangeList):
                 filters.ByTask if one == "task" else one for one in self.list_filter
             ]
         missing = request.GET.keys() - own
-        linked = [each for each in filters.LINKED if each.parameter_name in missing]
+        linked = [each for each in LINKED if each.parameter_name in missing]
         self.list_filter = [*self.list_filter, *linked]
         return super().get_filters(request)
 
@@ -365,7 +367,7 @@ class JobList(ChangeList):
         scope: Any = self.root_queryset
         for spec in self._filters():
             scope = spec.queryset(request, scope) if spec.by_index else scope
-        is_mixed = filters.is_by_time_alone(request) and not self.model_admin.counts_all
+        is_mixed = is_by_time_alone(request) and not self.model_admin.counts_all
         newest = scanning.newest_finished if is_mixed else scanning.newest
         scope = scope.order_by(*found.query.order_by)
         if (lanes := self._lanes()) is not None:

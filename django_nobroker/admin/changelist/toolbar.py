@@ -18,19 +18,8 @@ from ...reports.jobs.states import AWAITING, FAILING, STATUS_FILTERS, Status
 from ...reports.search.selection import is_empty_range
 from ...reports.search.word_search import MOST_CHARACTERS, MOST_WORDS
 from . import scanning
-from .filters import (
-    FAILED,
-    FINISHED,
-    ROW,
-    ByBatch,
-    ByError,
-    ByQueue,
-    ByState,
-    ByTask,
-    FailedSince,
-    JobFilter,
-    local_time,
-)
+from .filters import FINISHED, ROW, ByBatch, ByError, ByQueue, ByState, ByTask, JobFilter
+from .time_filters import FAILED, FailedSince, local_time
 
 
 class Toolbar(NamedTuple):
