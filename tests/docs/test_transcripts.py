@@ -18,7 +18,7 @@ from django.db import connection, transaction
 from django.test import TestCase, override_settings
 from django.utils import timezone
 
-from django_nobroker import Batch, Job, Queue, schedule
+from django_nobroker import Batch, Job, Queue, schedule, transitions
 from django_nobroker.db.clock import Ahead
 from django_nobroker.models import WorkerProcess
 from django_nobroker.reports import deploy_check
@@ -97,7 +97,7 @@ class TranscriptTests(Quiet, TestCase):
             shop.newsletter.using(batch=batch).enqueue_many([((n,), {}) for n in range(3)])
         admit()
         expired = Job.objects.filter(pk=shop.charge.enqueue(4714).id)
-        expired.cancel()
+        transitions.cancel(expired)
         expired.update(error_class="django_nobroker.exceptions.JobExpired")
         schedule("nightly-report", task=shop.report, every=86400)
         worker = WorkerProcess.objects.using("default").create(identity="web1:71:a3f9", queues="*")
