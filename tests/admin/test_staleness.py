@@ -117,6 +117,14 @@ class StalenessTests(PageTestCase):
                 self.assertContains(page, "Remove end")
                 self.assertContains(self.submit(page, label, seconds=""), "Pause for")
 
+    def test_resume_with_a_time_says_that_a_throttle_stays(self):
+        stays = "After that, the task is throttled to 2 at a time."
+        transitions.throttle_task("default", add, 2)
+        transitions.pause_task("default", add)
+        page = self.client.get(TASK)
+        self.assertNotContains(page, stays)
+        self.assertContains(self.submit(page, "Resume fully", seconds=600), stays)
+
     def test_new_end_keeps_who_has_paused_and_when(self):
         Queue().enqueue(None, limit=Limit(1, key="erp"))
         transitions.pause_task("default", add, by="bob")
