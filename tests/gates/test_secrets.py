@@ -11,7 +11,7 @@ from django.db.models.signals import post_migrate
 from django.test import TestCase, tag
 from django.urls import reverse
 
-from django_nobroker import Job, Limit, Queue, Snooze, transitions
+from django_nobroker import Job, Limit, Queue, Rate, Snooze, Unique, task, transitions
 from django_nobroker.models import KeyControl, Ticket
 from django_nobroker.testing import run_due
 from tests.support.admin.users import staff
@@ -22,6 +22,11 @@ from .base import admit
 
 SECRET = "8b2d55e34f9a77c1"
 URL = "https://shop.example/hook?access_token="
+
+
+@task(rate=[Rate(1, per=3600), Rate(1, per=3600, key="ledger")])
+def book():
+    pass
 
 
 class SecretTests(TestCase):
@@ -156,3 +161,66 @@ class DeletedJobsTests(TestCase):
         transitions.pause_key("default", "acme/site@v1.2")
         Job.objects.all().delete()
         self.assertIn("limit:acme/site@v1.2", [row["key"] for row in as_json("keys")])
+
+
+class LeftoverTests(TestCase):
+    """Tickets and reserved slots outlive the jobs that tell where the key's secret is."""
+
+    GATES = (
+        {"limit": Limit(1, key="db:{dsn}")},
+        {"rate": Rate(1, per=3600, key="db:{dsn}")},
+        {"unique": Unique(key="db:{dsn}")},
+        {"ordered": "db:{dsn}"},
+    )
+
+    def setUp(self):
+        self.client.force_login(staff("view_job"))
+
+    def enqueue(self):
+        payload = {"dsn": f"scott/{SECRET}@orcl", "password": SECRET}
+        return [Queue().enqueue(payload, **gate).id for gate in self.GATES]
+
+    def assert_listed(self, count):
+        keys = as_json("keys")
+        page = self.client.get(f"{JOBS}gates/")
+        self.assertNotRegex(
+            page.text.replace("<wbr>", "") + str(keys), f"{SECRET}|{SECRET.encode().hex()}"
+        )
+        self.assertEqual((len(keys), len(page.context["rows"])), (count, count))
+
+    def test_older_job_masks_the_key_of_one_that_was_just_deleted(self):
+        self.enqueue()
+        Job.objects.filter(pk__in=self.enqueue()).delete()
+        self.assert_listed(4)
+
+    def test_keys_of_deleted_waiting_jobs_are_not_listed(self):
+        self.enqueue()
+        admit()
+        Job.objects.all().delete()
+        self.assert_listed(0)
+
+    def test_keys_of_deleted_running_jobs_are_not_listed(self):
+        self.enqueue()
+        Queue().lease(4)
+        Job.objects.all().delete()
+        admit()
+        self.assert_listed(0)
+
+    def test_rate_is_listed_while_it_has_a_job(self):
+        self.enqueue()
+        for job in Queue().lease(4):
+            Queue().ack(job)
+        admit()
+        self.assert_listed(1)
+        Job.objects.all().delete()
+        admit()
+        self.assert_listed(0)
+        self.enqueue()
+        self.assert_listed(4)
+
+    def test_fixed_keys_stay_listed(self):
+        book.enqueue()
+        Queue().lease()
+        Job.objects.all().delete()
+        admit()
+        self.assert_listed(2)
