@@ -119,6 +119,12 @@ class TextTests(SimpleTestCase):
             shown = JobTexts(unsaved(1)).mask({**masked, "table": "warehouse.orders"})
             self.assertEqual(shown["table"], "warehouse.orders")
 
+    def test_result_keeps_each_entry_whose_key_is_a_secret(self):
+        outcomes = {"JQXZJQ-1": "sent", "ZXQJZX-2": "failed"}
+        result = {"devices": [{"token": token} for token in outcomes], "outcomes": outcomes}
+        shown = JobTexts(unsaved(1)).mask(result)
+        self.assertEqual(shown["outcomes"], {MASK: "sent", f"{MASK} (2)": "failed"})
+
     def test_any_secret_of_a_result_widens_a_mask(self):
         shown = JobTexts(unsaved(1)).mask({"password_of_db": PASSWORD, "dsn": DSN})
         self.assertNotRegex(str(shown), LEAK)
