@@ -2,6 +2,7 @@
 
 import json
 import re
+from unittest import mock
 
 from django.apps import apps
 from django.contrib.admin.models import LogEntry
@@ -224,3 +225,14 @@ class LeftoverTests(TestCase):
         Job.objects.all().delete()
         admit()
         self.assert_listed(2)
+
+    @mock.patch("django_nobroker.admin.gates.PAGE_SIZE", 1)
+    def test_page_does_not_deny_a_key_in_use_behind_those_that_it_leaves_out(self):
+        Queue().enqueue("deleted", rate=Rate(1, per=3600, key="a"))
+        Queue().lease()
+        Job.objects.all().delete()
+        Queue().enqueue("waiting", rate=Rate(1, per=3600, key="b"))
+        admit()
+        page = self.client.get(f"{JOBS}gates/")
+        self.assertContains(page, "Search to find others.")
+        self.assertNotContains(page, "No keys in use")
