@@ -153,6 +153,18 @@ def batch_retry_leaves_merged_member(ledger, request):
     return request.verb == "retry" and all(job.is_merged and job in members for job in left)
 
 
+@exemption(
+    "reference/gates.md#how-duplicates-are-merged", promises.ended_job_returns_only_on_request
+)
+def batch_retry_reaches_members_survivor(ledger, job, request):
+    """As `batch_retry_leaves_merged_member`: retrying the batch retries the survivor instead."""
+    members = [member for batch in ledger.batches.values() for member in batch.members]
+    return request.verb == "retry" and any(
+        member.is_merged and member in members and member.survivor() is job
+        for member in request.jobs
+    )
+
+
 def _left_out(request):
     return [job for job in request.jobs if job.state != "ready" and not job.cancelled_parents()]
 

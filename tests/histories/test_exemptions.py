@@ -99,6 +99,15 @@ HISTORIES = {
         ROUND,
         call("retry_batch", name="batch of member", cancelled=True),
     ],
+    "batch_retry_reaches_members_survivor": [
+        enqueue("duplicate", unique="at_most", job_id="x"),
+        enqueue("survivor", unique="at_most"),
+        ROUND,
+        call("cancel_group", group="charge"),
+        enqueue("member", job_id="x", batch=True),
+        ROUND,
+        call("retry_batch", name="batch of member", cancelled=True),
+    ],
     "at_most_counts_from_late_duplicate": [
         enqueue("first", unique="at_most"),
         call("wait", seconds=35),
