@@ -37,8 +37,9 @@ def backlog(queue="bulk", *, waited=400, per_minute=0):
     Queue(queue).enqueue_many(range(30))
     Queue(queue).jobs.update(available_at=Ahead(-waited))
     # Also the next minutes, in case one of them begins during the test.
+    now = ago(0)
     for back in range(-5, 10) if per_minute else ():
-        Minute.objects.create(queue=queue, minute=ago(back), done=per_minute)
+        Minute.objects.create(queue=queue, minute=now - timedelta(minutes=back), done=per_minute)
 
 
 def add_worker():

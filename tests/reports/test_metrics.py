@@ -14,7 +14,7 @@ from django_nobroker.events import counters
 from django_nobroker.models import Job, Minute, Total, WorkerProcess
 from django_nobroker.reports import metrics
 from tests.docs.pages import page
-from tests.support.reports import scrape
+from tests.support.reports import age_minutes, scrape
 from tests.support.rows import HOUR, age, alter
 from tests.support.work import Quiet
 from tests.support.workbench import Bench
@@ -79,7 +79,7 @@ class CounterTests(Quiet, TestCase):
     def test_counters_survive_deletion_of_jobs_and_minutes(self):
         run("mail", None, Reject())
         before = {key: value for key, value in scrape().items() if "_total{" in key}
-        Minute.objects.update(minute=Ahead(-30 * 86400))
+        age_minutes(days=30)
         counters.forget_minutes("default")
         age(*Job.objects.all())
         Queue("mail").compact()

@@ -48,10 +48,10 @@ class QueuesTests(TestCase):
             self.assertEqual((waiting.due, waiting.has_more), expected)
 
     def test_rates_use_only_complete_minutes(self):
-        minute(done=100)
+        now = minute(done=100).minute
         for back in range(1, 6):
-            minute(back=back, done=10, failed=2)
-        minute(back=7, done=100)
+            minute(back=back, now=now, done=10, failed=2)
+        minute(back=7, now=now, done=100)
         seen = self.seen()["mail"]
         # A minute may have begun since they were written.
         self.assertIn(seen.a_minute("done"), (10.0, 28.0))
