@@ -6,6 +6,7 @@ from html import unescape
 
 from django.contrib.auth.models import Permission, User
 from django.test import TestCase
+from django.urls import reverse
 
 # The queries of the bar of counts, unless there is a backlog.
 BAR_QUERIES = 5
@@ -58,3 +59,11 @@ class PageTestCase(TestCase):
 
     def listed(self, page):
         return {job.pk for job in page.context["cl"].result_list}
+
+
+def act(client, action, ids):
+    """Choose an action for these jobs, and confirm it."""
+    url = reverse("admin:nobroker_job_changelist")
+    data = {"action": action, "_selected_action": ids}
+    plan = re.search(r'name="plan" value="(.*?)"', client.post(url, data).text)[1]
+    client.post(url, {**data, "plan": plan})
