@@ -9,7 +9,7 @@ from django.test import TestCase, tag
 from django.test.utils import CaptureQueriesContext
 
 from django_nobroker import BackoffPolicy, LeaseLost, Queue, QueueError, send, transitions
-from django_nobroker.db.clock import Ahead
+from django_nobroker.db.clock import Ahead, Now
 from django_nobroker.exceptions import Interrupted
 from django_nobroker.models import Attempt, Job, Step, Ticket
 from django_nobroker.transitions import settle
@@ -91,9 +91,16 @@ class NackTests(Settled):
     def test_nack_uses_the_given_delay(self):
         for delay, wanted in ((0, 0), (timedelta(hours=1), 3600), (-5, 0), (1e-5, 0), (0.25, 0.25)):
             held = leased()
+            row = Job.objects.filter(pk=held.pk).annotate(now=Now())
+            before = row.get().now
             Queue().nack(held, delay=delay)
+            stored = row.get()
+            start = stored.available_at - timedelta(seconds=wanted)
+            # SQLite's clock counts milliseconds.
+            tick = timedelta(milliseconds=1)
             with self.subTest(delay=delay):
-                self.assertAlmostEqual(self.wait(held), wanted, delta=0.2)
+                self.assertGreaterEqual(start, before - tick)
+                self.assertLessEqual(start, stored.now + tick)
             Queue().purge()
 
     def test_bad_delays_change_nothing(self):

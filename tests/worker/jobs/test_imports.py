@@ -17,8 +17,9 @@ from django_nobroker import Job, Queue
 from django_nobroker.signals import job_done
 from django_nobroker.tasks import SUPPORTED, find_or_none, loading_if_unknown
 from django_nobroker.worker.jobs import handlers
+from django_nobroker.worker.settling import retries
 from tests.support.greenlets import SuspendedLoop
-from tests.support.rows import LATE_RETRIES
+from tests.support.rows import HOUR
 from tests.support.work import (
     DEADLINE,
     Background,
@@ -142,7 +143,7 @@ class ImportTests(Quiet, TransactionTestCase):
         self.assertIsNot(handler, signal.SIG_IGN)
 
     @mock.patch.object(handlers, "TRY_TASK_AGAIN", 0)
-    @override_settings(NOBROKER=LATE_RETRIES)
+    @mock.patch.object(retries, "UNKNOWN_PAUSE", (HOUR, HOUR))
     def test_module_that_fails_is_tried_again_for_the_next_job(self):
         self.on_import(mock.Mock(side_effect=[OSError("no key"), None]))
         for _ in range(2):

@@ -91,7 +91,7 @@ class QuietTests(MaintenanceCase):
         self.assertEqual(workers.up().count(), 2)
         quiet = workers.annotate(now=Now()).get(pk="bench")
         self.assertFalse(is_gone(quiet, quiet.now))
-        workers.filter(pk="bench").update(quiet_until=Ahead(-1))
+        workers.filter(pk="bench").update(quiet_until=Ahead(-HOUR))
         quiet.refresh_from_db()
         self.assertTrue(is_gone(quiet, quiet.now))
         self.assertEqual(workers.up().count(), 1)
