@@ -22,7 +22,7 @@ from django_nobroker.reports.statistics import stats
 from django_nobroker.sql import table_version
 from tests.support.admin_pages import CAUSES, JOBS, RETRIES, PageTestCase
 from tests.support.failures import bury, wrapped
-from tests.support.reports import count_attempts, fail_jobs
+from tests.support.reports import count_attempts, fail_jobs, minute
 
 from .letters import EVIL
 
@@ -39,7 +39,7 @@ def backlog(queue="bulk", *, waited=400, per_minute=0):
     # Also the next minutes, in case one of them begins during the test.
     now = ago(0)
     for back in range(-5, 10) if per_minute else ():
-        Minute.objects.create(queue=queue, minute=now - timedelta(minutes=back), done=per_minute)
+        minute(queue, back, now=now, done=per_minute)
 
 
 def add_worker():
@@ -244,9 +244,8 @@ class FindingTests(PageTestCase):
 
     @override_settings(NOBROKER={"KEEP_DEAD": 0})
     def test_deleted_deaths_of_uncounted_tasks_link_to_no_list(self):
-        minute = ago(180)
-        count_attempts(TaskTotal.OTHERS, failed=9, dead=9, at=minute)
-        Minute.objects.create(queue="orders", minute=minute, failed=9, dead=9)
+        counted = minute("orders", 180, failed=9, dead=9)
+        count_attempts(TaskTotal.OTHERS, failed=9, dead=9, at=counted.minute)
         [row] = self.client.get(URL).context["findings"]
         self.assertRegex(row.figure, "^9 of 9 jobs failed")
 
